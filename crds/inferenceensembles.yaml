@@ -1274,10 +1274,10 @@ spec:
                     fieldPath: .options
                   - rule: self.type != 'Functions' || !has(dyn(self).options) || size(dyn(self).options) == ['inputs', 'outputs',
                       'batched', 'postprocess', 'predict', 'namedResults', 'sentRecords', 'exactResults', 'listRecords', 'sideEffects',
-                      'gpu', 'varyingResults', 'named_results', 'sent_records', 'exact_results', 'list_records', 'side_effects',
-                      'varying_results'].filter(name, dyn(self).options[?name].hasValue()).size()
+                      'stateful', 'gpu', 'varyingResults', 'named_results', 'sent_records', 'exact_results', 'list_records',
+                      'side_effects', 'varying_results'].filter(name, dyn(self).options[?name].hasValue()).size()
                     message: unknown option; Functions has inputs, outputs, batched, postprocess, predict, namedResults, sentRecords,
-                      exactResults, listRecords, sideEffects, gpu, varyingResults
+                      exactResults, listRecords, sideEffects, stateful, gpu, varyingResults
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Letterbox' || !has(dyn(self).options) || size(dyn(self).options) == ['fill', 'variableInputs',
@@ -1394,8 +1394,11 @@ spec:
 
                         - listRecords <boolean>: Each record is a bare list, which the only input holds. Default: false.
 
-                        - sideEffects <boolean>: The functions write or send something, so they run only for a client''s record,
-                        and once. Default: false.
+                        - sideEffects <boolean>: The functions write or send something, keep state or are random, so they
+                        run only for a client''s record, and once. Default: false.
+
+                        - stateful <boolean>: The functions keep state between records, so `serving.transformWorkers` defaults
+                        to 1. Default: false.
 
                         - gpu <object>: The workers of `predict` run on GPUs, with all its models.
 
@@ -2134,10 +2137,10 @@ spec:
                     type: integer
                   transformWorkers:
                     description: 'Number of worker processes that run `transforms`, divided among the gateways. Default: as
-                      many as the plan needs, and at least two for each gateway, or one if all transforms are batched. A worker
-                      of saved record functions runs one record at a time, so a plan with cells on GPUs forks further workers
-                      for the records that wait for a batch. If `predict` itself runs on GPUs, this is the number for each
-                      GPU.'
+                      many as the plan needs, and at least two for each gateway, or one if all transforms are batched or the
+                      saved functions are `stateful`. A worker of saved record functions runs one record at a time, so a plan
+                      with cells on GPUs forks further workers for the records that wait for a batch. If `predict` itself
+                      runs on GPUs, this is the number for each GPU.'
                     maximum: 256
                     minimum: 1
                     type: integer

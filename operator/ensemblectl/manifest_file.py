@@ -13,6 +13,9 @@ from ensemble_operator.api.manifest import Manifest, load_manifest, load_profile
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_runtime.errors import DataError, ManifestError
 
+GENERATED = ".generated.json"
+"""In a folder from `save`: the manifest without the user's settings, from which the next `save` recognizes them."""
+
 _UTF16_BOMS = {codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}  # PowerShell's `>` writes UTF-16
 
 

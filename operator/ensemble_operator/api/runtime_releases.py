@@ -25,6 +25,7 @@ RUNTIME_TOO_OLD = "RuntimeTooOld"
 
 NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.sideEffects": 10,
+    "transforms.options.stateful": 10,
 }
 """The first release whose runtime accepts a part of the spec.
 

@@ -27,6 +27,7 @@ from ensemble_runtime.config.transforms.spec import (
     format_file_key,
     get_memory_budget,
     is_batched,
+    is_stateful,
     keeps_outputs,
     runs_records,
 )
@@ -155,7 +156,7 @@ def _describe_record_workers(stage: TransformStage, spec: EnsembleSpec, profile:
     suits_all_runtimes = options.reads_members and not options.batched
     forks_for_waiting = waits_alone and bool(shared_bytes)
     waiting_workers = _MAX_WAITING_WORKERS if forks_for_waiting else IN_FLIGHT
-    if stage.has_fixed_workers and not forks_for_waiting:
+    if is_stateful(spec) or (stage.has_fixed_workers and not forks_for_waiting):
         waiting_workers = 0
     return replace(
         stage,
@@ -200,7 +201,7 @@ def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None, 
         request_seconds=request_seconds,
         latency_budget=_compute_latency_budget(objective, request_seconds),
         workers=count_transform_workers(transforms, spec.serving),
-        has_fixed_workers=spec.serving.transform_workers is not None,
+        has_fixed_workers=_has_fixed_workers(spec),
         worker_bytes=_compute_worker_bytes(spec, profile),
         idle_worker_bytes=_WORKER_BYTES + min(point.memory_bytes for point in profile.points),
         item=facts.item,
@@ -208,6 +209,10 @@ def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None, 
         files=facts.files,
         budget_bytes=spec.serving.gateway_count * (get_memory_budget(transforms) or 0),
     )
+
+
+def _has_fixed_workers(spec: EnsembleSpec) -> bool:
+    return spec.serving.transform_workers is not None or is_stateful(spec)
 
 
 def _compute_worker_bytes(spec: EnsembleSpec, profile: Profile) -> int:

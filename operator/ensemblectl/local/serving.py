@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import signal
 import socket
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from enum import Enum
 from pathlib import Path
 from typing import Any, Self
+from urllib.parse import unquote
 
 from ensemble_operator.manifests.gateway_capacity import count_required_gateways, describe_gateway_bottleneck
 from ensemble_operator.manifests.runtime_config import build_local_config
@@ -18,6 +20,7 @@ from ensemble_runtime.commands.table import SERVE
 from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, core_count
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
 from ensemble_runtime.config.sizes import shared_memory_bound
+from ensemble_runtime.config.transforms.spec import is_stateful
 from ensemble_runtime.config.updates import SNAPSHOTS_VARIABLE
 from ensemble_runtime.errors import PortTakenError
 from ensemble_runtime.versions.installed import REPORTED_VARIABLE
@@ -26,6 +29,7 @@ from ensemblectl.errors import RuntimeEndedError, ServerRefusedError, ServerUnre
 from ensemblectl.host.client import start_subcommand
 from ensemblectl.local.devices import count_local_cores
 from ensemblectl.local.planning import PlanningInput
+from ensemblectl.manifest_file import GENERATED
 from ensemblectl.messages import progress
 
 _POLL_SECONDS = 0.05
@@ -69,6 +73,7 @@ class RuntimeProcess:
             is_last: See `start_subcommand`.
         """
         self._config = config
+        self._cleanup = ExitStack()
         host = config.listen.host
         scheme = "http" if config.serving.tls is None else "https"
         self.url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{config.listen.port}"
@@ -77,7 +82,10 @@ class RuntimeProcess:
         variables = {REPORTED_VARIABLE: "1"}
         if updates is not None:
             variables[SNAPSHOTS_VARIABLE] = str(updates.with_name("snapshots"))
-        if tuning.value is not None:
+        elif _is_from_save(config):
+            snapshots = tempfile.TemporaryDirectory(prefix="ensemblectl-")
+            variables[SNAPSHOTS_VARIABLE] = self._cleanup.enter_context(snapshots)
+        if tuning.value is not None and not is_stateful(config):  # tuning later would replace the workers
             variables[PROVISIONAL_VARIABLE] = tuning.value
         stop_seconds = config.serving.drain_ms / 1000 + _GRACE_SECONDS
         subcommand = start_subcommand(
@@ -91,7 +99,6 @@ class RuntimeProcess:
             stop_seconds=stop_seconds,
             is_last=is_last,
         )
-        self._cleanup = ExitStack()
         self._process = self._cleanup.enter_context(subcommand)
 
     def __enter__(self) -> Self:
@@ -149,6 +156,15 @@ class RuntimeProcess:
         self._cleanup.close()
 
 
+def _is_from_save(config: RuntimeConfig) -> bool:
+    """Return whether the next `save` would replace the files, which a restarted worker reads again."""
+    for member in config.members:
+        path = Path(unquote(member.model.uri.removeprefix("file://")))
+        if member.model.uri.startswith("file://") and (path.parent.parent / GENERATED).exists():
+            return True
+    return False
+
+
 def require_free_port(host: str, port: int) -> None:
     """Reject a port that is in use, since the other server could be mistaken for the runtime.
 
@@ -193,7 +209,7 @@ def local_runtime_config(
     """Build the runtime configuration; unless the manifest sets `gateways`, `count_required_gateways` derives it."""
     config = build_local_config(prepared.ensemble, prepared.digests, plan, listen)
     needed = count_required_gateways(prepared.ensemble.spec, plan, is_binary=is_binary)
-    if needed == 1 or config.serving.gateways is not None:
+    if needed == 1 or config.serving.gateways is not None or is_stateful(config):  # each gateway needs a worker
         return config
     gateways = min(needed, _spare_cores(plan), _MAX_SHARED_MEMORY_BYTES // shared_memory_bound(config))
     if gateways <= 1:

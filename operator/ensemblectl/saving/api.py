@@ -24,6 +24,7 @@ from ensemblectl.saving.reading.records.file_records import describe_file_record
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.run import save_arguments
 from ensemblectl.saving.running.ledger import RunLedger
+from ensemblectl.saving.running.user_state import preserve_changing_state
 from ensemblectl.saving.tensors.rules import read_weighting
 from ensemblectl.saving.writing.folder import MANIFEST
 from ensemblectl.saving.writing.settings.argument import declares_side_effects, read_argument
@@ -133,17 +134,18 @@ def _save_objects(destination: Path, arguments: Arguments, options: Options, pre
     if source is not None and obstacle is not None:
         root, entry = source
         ledger = arguments.ledger
-        live = run_reference(arguments.definition, arguments.sample, Progress(), ledger)
+        with preserve_changing_state(arguments.definition, ledger):
+            live = run_reference(arguments.definition, arguments.sample, Progress(), ledger)
         survey = None
         try:
             request = make_request(destination, root, entry, data, options)
-            if ledger.has_side_effects:
+            if ledger.has_outside_effects:
                 arguments = replace(arguments, reference=live)
                 request = reserve_surveyed_rows(request, arguments, live)
             survey = run_survey(request, live)
             report = save_project(request, survey)
         except EnsembleError as error:
-            if survey is not None and survey.ledger.has_side_effects:  # no record has a run left
+            if survey is not None and survey.ledger.has_outside_effects:  # no record has a run left
                 raise
             notes.append(f"{entry} cannot be saved from its source instead: {str(error).splitlines()[0]}")
         else:

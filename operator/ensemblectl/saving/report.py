@@ -48,14 +48,26 @@ class SaveReport:
     """For a project: one line for what is stored, and one for each reason to leave files out."""
     side_effect: str | None = None
     """The first one that a record has had. The functions then run only for a client's record."""
+    has_outside_effects: bool = False
+    """Whether they write or send something, and not only keep state or draw random results."""
+    state: str | None = None
+    """The state that the functions keep between records. They then get one worker."""
+    record_limit: str = ""
+    """The reason, if `records` is below `total_records`."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())
         lines = [f"saved {self.manifest} (members: {formats})", self._describe_check()]
         if self.side_effect is not None:
+            runs = ", and each record of `data` at most twice" if self.has_outside_effects else ""
             lines.append(
-                f"{self.side_effect}, so no synthetic record has run, and each record of `data` at most twice; the "
-                "functions run only for a client's record, and no server checks them"
+                f"{self.side_effect}, so no synthetic record has run{runs}; the functions run only for a client's "
+                "record, and no server checks them"
+            )
+        if self.state is not None:
+            lines.append(
+                f"a replica has one worker, because {self.state}; if each worker may have its own state, set "
+                "`serving.transformWorkers`"
             )
         lines += self.project
         if self.devices:
@@ -87,6 +99,8 @@ class SaveReport:
             outcome = "the results change with the clock, so only the other steps were compared; these match"
         if self.flipped:
             outcome += f", except for flipped results ({sum(self.flipped.values()):,})"
+        if self.was_served and self.records < self.total_records:
+            outcome += f"; not on all, because {self.record_limit}"
         return outcome
 
     def _ipython_display_(self) -> None:

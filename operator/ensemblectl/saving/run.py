@@ -16,6 +16,7 @@ from pydantic import ValidationError
 from ensemble_operator.api.document import documents
 from ensemble_runtime.errors import ManifestError
 from ensemblectl.host.pool import HOSTS
+from ensemblectl.manifest_file import GENERATED
 from ensemblectl.saving.checking.check import ServerCheck, VerificationError, describe_faulty_steps
 from ensemblectl.saving.checking.dependencies.hash_seeds import check_hash_seeds
 from ensemblectl.saving.checking.dependencies.packages import provide_packages
@@ -35,12 +36,12 @@ from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import to_object_name
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.report import SaveReport
-from ensemblectl.saving.running.user_state import preserve_user_state
-from ensemblectl.saving.tensors.limits import list_limits
+from ensemblectl.saving.running.user_state import preserve_changing_state, preserve_user_state
+from ensemblectl.saving.tensors.limits import describe_columns, list_limits
 from ensemblectl.saving.tensors.padding import describe_paddings
 from ensemblectl.saving.writing.background import write_background
 from ensemblectl.saving.writing.direct.rewrite import drop_transform
-from ensemblectl.saving.writing.folder import GENERATED, MANIFEST, ORIGINALS, draft_folder
+from ensemblectl.saving.writing.folder import MANIFEST, ORIGINALS, draft_folder
 from ensemblectl.saving.writing.gpu_settings import allows_gpus, describe_precisions, list_gpu_members
 from ensemblectl.saving.writing.samples import list_unchecked_steps
 from ensemblectl.saving.writing.settings.argument import check_settings, read_argument
@@ -76,7 +77,7 @@ def save_arguments(
             data, sample, record, progress, Path(scratch), arguments.ledger, allows_gpus(settings, earlier)
         )
         check_names = partial(check_settings, settings, earlier)
-        with _explaining_manifest_limits():
+        with _explaining_manifest_limits(), preserve_changing_state(definition, arguments.ledger):
             if definition.predict is None:
                 check_names([model.member for model in definition.models])
                 observation = observe_separate_functions(workspace, definition, arguments.weighting)
@@ -84,6 +85,7 @@ def save_arguments(
                 observation = observe_predict(workspace, definition, cleanup, arguments.reference, arguments.recording)
                 observation = replace(observation, has_list_records=arguments.has_list_records)
                 check_names([model.member for model in observation.plain.definition.models])
+        observation = replace(observation, is_stateful=arguments.ledger.state is not None)
         arguments.ledger.check_explanations(explain=explain)
         return _write_folder(workspace, observation, draft, destination, settings, verify=verify, explain=explain)
 
@@ -131,7 +133,10 @@ def _write_folder(
     warnings += _write_settings(generated, settings, draft, destination)
     restart_cause = find_restart_cause(destination, draft, warnings)
     warnings += plain.prober.list_warnings()
-    warnings += list_limits(signature, has_originals=(draft / ORIGINALS).exists() or bool(observation.originals))
+    has_models = plain.definition.predict is None or bool(observation.originals)
+    if has_models:
+        warnings += list_limits(signature, has_originals=(draft / ORIGINALS).exists() or bool(observation.originals))
+    warnings += describe_columns(signature)
 
     # The server is compared with the stored results, and those with the user's own. The sum bounds the whole.
     difference = None if check.largest_difference is None else check.largest_difference + observation.drift
@@ -157,7 +162,23 @@ def _write_folder(
         padding=describe_paddings(plain, observation.signature),
         speedups=speedups,
         side_effect=workspace.ledger.side_effect if plain.is_sealed else None,
+        has_outside_effects=workspace.ledger.has_outside_effects,
+        state=workspace.ledger.state,
+        record_limit=_explain_record_limit(workspace, observation, cases),
     )
+
+
+def _explain_record_limit(workspace: Workspace, observation: Observation, cases: StoredCases) -> str:
+    """Return why the checks cover fewer records than `data` has, if they do."""
+    traced = sum(len(run.sample.records) for run in observation.runs)
+    if cases.records < traced:
+        return "the samples file has no space for more"
+    ledger = workspace.ledger
+    if ledger.has_outside_effects:
+        return "each may run only twice, and `save` limits its time"
+    if observation.plain.definition.project is not None and not ledger.has_side_effects:
+        return f"`save` limits its time, and has compared the stored copy with the project on {len(ledger.counts):,}"
+    return "`save` limits its time and its memory"
 
 
 @contextmanager

@@ -8,7 +8,7 @@ import socket
 import zipfile
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Protocol
@@ -21,7 +21,12 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.commands.frames import FrameCall, FrameFailure, FramesRequest
 from ensemble_runtime.commands.table import FRAMES
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE
-from ensemble_runtime.config.transforms.spec import TransformSpec, can_run_in_place, find_functions_options
+from ensemble_runtime.config.transforms.spec import (
+    TransformSpec,
+    can_run_in_place,
+    find_functions_options,
+    needs_one_worker,
+)
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.functions.layout import LAYOUT_FILE, EnsembleLayout
 from ensemble_runtime.tables.json_values import JsonText
@@ -66,10 +71,16 @@ class FunctionTraits:
     has_side_effects: bool = False
     can_run_directly: bool = False
     """Whether a `DirectRunner` may run it."""
+    needs_order: bool = False
+    """Whether one worker keeps a state, which must see the rows in the order of their files."""
 
 
 def read_traits(spec: EnsembleSpec) -> FunctionTraits:
     """Read the layout of saved record functions. It is JSON, so this runs none of their code."""
+    return replace(_read_call_traits(spec), needs_order=needs_one_worker(spec))
+
+
+def _read_call_traits(spec: EnsembleSpec) -> FunctionTraits:
     options = find_functions_options(spec)
     assert options is not None
     assert spec.transforms is not None
@@ -115,6 +126,9 @@ class ServerRunner:
         self._max_rows = model.max_rows if traits.is_vectorized else 1
         self.threads = min(_MAX_THREADS, max(_MIN_THREADS, len(os.sched_getaffinity(0)) + 1))
         self._connections = 1 if traits.is_vectorized else max(_MIN_CONNECTIONS, _ALL_CONNECTIONS // self.threads)
+        if traits.needs_order:
+            self.threads = 1
+            self._connections = 1
 
     def run(self, rows: Rows, count: int) -> Sequence[CallOutcome]:
         """See `Runner.run`."""

@@ -158,8 +158,9 @@ class Serving(Schema):
     )
     transform_workers: int | None = optional(
         "Number of worker processes that run `transforms`, divided among the gateways. Default: as many as the plan "
-        "needs, and at least two for each gateway, or one if all transforms are batched. A worker of saved record "
-        "functions runs one record at a time, so a plan with cells on GPUs forks further workers for the records that "
+        "needs, and at least two for each gateway, or one if all transforms are batched or the saved functions are "
+        "`stateful`. A worker of saved record functions "
+        "runs one record at a time, so a plan with cells on GPUs forks further workers for the records that "
         "wait for a batch. If `predict` itself runs on GPUs, this is the number for each GPU.",
         ge=1,
         le=MAX_TRANSFORM_WORKERS,

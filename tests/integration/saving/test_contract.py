@@ -85,10 +85,22 @@ def test_batched_functions_that_depend_on_other_rows_are_rejected(tmp_path, func
 
 
 @pytest.mark.parametrize(
+    "options",
+    [
+        {"function": lambda item: to_row(item) * random.choice([1, -1])},
+        {"function": lambda frame: to_rows(frame) * random.random(), "batched": True},
+        {"combine": lambda outputs, _: outputs["m"] + random.random()},
+    ],
+)
+def test_random_function_is_saved_with_the_calls_of_its_member(tmp_path, options):
+    report = save(tmp_path, **options)
+    assert "is random" in report.side_effect
+    assert (report.state, report.formats) == (None, {"m": "SKLearn"})
+
+
+@pytest.mark.parametrize(
     ("options", "cause"),
     [
-        ({"function": lambda item: to_row(item) * random.choice([1, -1])}, "function 'lambda' is random"),
-        ({"combine": lambda outputs, _: outputs["m"] + random.random()}, "function 'combine' is random"),
         ({"model": lambda rows: rows + random.random()}, "member 'm' is random"),
         ({"function": lambda frame: to_rows(frame)[:1], "batched": True}, "one row for each"),
         ({"function": lambda item: item["y"]}, "fails on `data`: KeyError"),

@@ -314,7 +314,6 @@ def test_state_across_a_call_belongs_to_its_record(tmp_path):
 @pytest.mark.parametrize(
     ("predict", "options", "message"),
     [
-        (lambda _: Random().random(), {}, "is random"),
         (lambda record: record["absent"], {}, "fails on `data`"),
         (lambda frame: frame.a.rank(), {"batched": True}, "other r"),
         (len, {"rule": "Mean"}, "the whole ensemble"),

@@ -42,10 +42,10 @@ def fill_number(record):
 
 
 def test_labels_are_not_lengthened_to_documents(tmp_path):
-    lengths = []
+    lengths = set()
 
     def measure(record):
-        lengths.append(len(record["code"]))
+        lengths.add(len(record["code"]))
         return np.array([[len(record["code"])]])
 
     save(tmp_path, measure, pd.DataFrame({"code": ["A", "AB", "A"]}))
@@ -61,11 +61,11 @@ def test_labels_that_are_tokenized_get_the_tokenizers_limit(tmp_path):
 
 
 def test_truncated_texts_are_not_probed_at_lengths_that_exhaust_a_tokenizer(tmp_path):
-    lengths = []
+    lengths = set()
 
     def tokenize(record):
         words = record["text"].split()
-        lengths.append(len(words))
+        lengths.add(len(words))
         return np.array([list(map(len, words[:512]))])
 
     data = pd.DataFrame({"text": ["a text", "a longer text"]})

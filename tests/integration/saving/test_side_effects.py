@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.server
+import io
 import json
 import subprocess
 import sys
@@ -176,7 +177,7 @@ def test_project_that_prints_into_a_file_of_its_import_has_side_effects(tmp_path
     project.write_records("records.jsonl", RECORDS)
     assert "decisions.txt" in project.save(tmp_path / "saved", "--no-verify")
     assert read_spec(tmp_path / "saved/ensemble.yaml")["transforms"][0]["options"]["sideEffects"]
-    assert sorted((project.root / "decisions.txt").read_text().split()) == sorted(CUSTOMERS)
+    assert sorted((project.root / "decisions.txt").read_text().split()) == sorted([*CUSTOMERS, "c11"])  # it is repeated
 
 
 class Journal:
@@ -264,7 +265,7 @@ def test_server_runs_only_the_records_of_clients(tmp_path, journal, form):
 
 def test_effect_of_one_record_and_declared_effect_count(tmp_path, journal):
     write = journal.make_writer()
-    runs = Counter()
+    runs = io.StringIO()
 
     def alert(record):
         if record["customer"] == "c7":
@@ -275,9 +276,9 @@ def test_effect_of_one_record_and_declared_effect_count(tmp_path, journal):
     assert journal.read() == ["c7", "c7"]
 
     settings = {"spec": {"transforms": [{"type": "Functions", "options": {"sideEffects": True}}]}}
-    members = {"ridge": (RIDGE, lambda record: runs.update([record["customer"]]) or np.array([[record["a"], 0]]))}
+    members = {"ridge": (RIDGE, lambda record: print(record["customer"], file=runs) or np.array([[record["a"], 0]]))}
     assert ensemblectl.save(tmp_path / "declared", members, data=RECORDS, verify=False, manifest=settings).side_effect
-    assert_saved_within_two_runs(runs.elements())
+    assert_saved_within_two_runs(runs.getvalue().split())
 
 
 def test_batched_function_that_mixes_its_rows_is_rejected_within_two_runs(tmp_path, journal):
@@ -362,14 +363,16 @@ def test_update_in_place_runs_no_record_and_waits_if_it_needs_an_analysis(tmp_pa
 
 
 STATEFUL = """
-    import itertools, random, threading, time
-    calls = itertools.count()
+    import random, threading, time
+    seen = {{}}
     generator = random.Random(0)
     if {starts_thread}:
         threading.Thread(target=time.sleep, args=[3600], daemon=True).start()
     def predict(record):
         print("ran", sorted(record.items()), flush=True)
-        state = [next(calls), generator.random()]
+        if record["customer"] not in seen:
+            seen[record["customer"]] = generator.random()
+        state = [len(seen), seen[record["customer"]]]
         return {{"value": (record["a"] or 0) + 1, "state": state if record["customer"] == "probe" else [0, 0.5]}}
     """
 

@@ -145,10 +145,10 @@ def test_data_beyond_the_memory_limit_is_checked_in_part(tmp_path, orders, monke
 def test_slow_member_does_not_get_all_rows(tmp_path, orders, monkeypatch):
     monkeypatch.setattr(whole_data, "_MAX_MEMBER_SECONDS", 0.01)
     monkeypatch.setattr(whole_data, "_MIN_TIMED_SECONDS", 0.001)
-    sizes = []
+    sizes = set()
 
     def predict(frame):
-        sizes.append(len(frame))
+        sizes.add(len(frame))
         time.sleep(0.002)
         return select(frame)
 

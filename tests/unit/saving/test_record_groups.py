@@ -74,7 +74,8 @@ def test_records_share_a_call_and_keep_their_errors(tmp_path):
     preprocessed = []
 
     def repeat(record):
-        preprocessed.append(record["x"])
+        if record["x"] % 1 == 0:  # no record of the sample is counted, which would be a state
+            preprocessed.append(record["x"])
         return np.full((record["rows"], record.get("width", 2)), record["x"])
 
     transform, _ = load_saved(tmp_path, repeat, lambda outputs, _: {"y": float(outputs["m"].sum())})

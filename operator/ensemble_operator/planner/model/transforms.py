@@ -166,13 +166,14 @@ def plan_transforms(
         # While one batch computes, the records of the next must already wait.
         waiting = min(2 * batch_rows / (stage.rows or 1), stage.max_waiting_workers)
         busy_workers += min(member_rate, capacity) * member_seconds
+    gpu_workers = 0 if stage.has_fixed_workers else stage.workers_per_gpu * gpus
     # On shared cores, whichever takes more of the time is the bottleneck.
     takes_most_time = stage.seconds > member_seconds or worker_capacity < cpu_capacity
     return TransformPlan(
         stage=stage,
         cores=math.ceil(min(spare, busy_cores) - 1e-6) if stage.is_local else stage.cores,
         shared_cores=member_cores,
-        workers=stage.workers_per_gpu * gpus or stage.count_workers(busy_workers, waiting),
+        workers=gpu_workers or stage.count_workers(busy_workers, waiting),
         member_rate=member_rate,
         capacity=capacity,
         is_bottleneck=capacity < member_rate and takes_most_time,

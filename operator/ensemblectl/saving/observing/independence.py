@@ -1,9 +1,8 @@
-"""Rejects code whose result is random or depends on the other rows. A server forms other batches than the sample."""
+"""Rejects random members, and code that depends on the other rows. A server forms other batches than the sample."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import cycle, islice
+from itertools import islice
 from typing import Any
 
 from ensemble_runtime.functions.layout import Record
@@ -16,8 +15,6 @@ from ensemblectl.saving.running.plain import PlainEnsemble, Run
 from ensemblectl.saving.tensors.probes import MAX_PROBED_COLUMNS
 from ensemblectl.saving.tensors.widening.variations import resize_lists
 
-_REPETITIONS = 16
-"""A flip with a probability of one half goes unnoticed once in 65,000 saves."""
 _MEMBER_ROWS = 4
 _CONSTANTS_REMEDY = (
     "compute statistics and categories once from the training data, as in `fillna(train_means)`, a fitted encoder, or "
@@ -25,22 +22,14 @@ _CONSTANTS_REMEDY = (
 )
 
 
-def check_repeatable(plain: PlainEnsemble, runs: Sequence[Run]) -> None:
-    """Raise `SaveError` if a function or a member returns another result for the same arguments."""
-    definition = plain.definition
-    remedy = "remove random augmentation and dropout, or derive the seed from the record"
-    for run in islice(cycle(runs), 0 if plain.is_sealed else _REPETITIONS):
-        for function, before, again in zip(
-            definition.functions, run.arguments, plain.preprocess(run.sample), strict=True
-        ):
-            if not is_same_value(before, again):
-                raise SaveError(f"function '{function.name}' is random: it returns other values each time; {remedy}")
-        if not are_same_results(run.results, plain.combine(run.sample, run.outputs)):
-            name = plain.definition.last_function
-            raise SaveError(f"function '{name}' is random: it returns other values each time; {remedy}")
-    for model in definition.models:
-        if not is_same_output(runs[0].outputs[model.name], plain.predict(model, runs[0].arguments[model.function])):
-            raise SaveError(f"member '{model.name}' is random: it returns other values each time; {remedy}")
+def check_members_repeatable(plain: PlainEnsemble, run: Run) -> None:
+    """Raise `SaveError` if a member returns another output for the same arguments."""
+    for model in plain.definition.models:
+        if not is_same_output(run.outputs[model.name], plain.predict(model, run.arguments[model.function])):
+            raise SaveError(
+                f"member '{model.name}' is random: it returns other values each time; turn its dropout off, or save "
+                "the whole ensemble as `predict`"
+            )
 
 
 def check_rows_independent(plain: PlainEnsemble, sample: Sample, layout: Record) -> None:

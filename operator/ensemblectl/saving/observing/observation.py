@@ -87,3 +87,4 @@ class Observation:
     """See `SaveReport.placement`."""
     costs: RecordCosts | None = None
     """Set if the functions have side effects."""
+    is_stateful: bool = False

@@ -14,7 +14,11 @@ from ensemblectl.saving.observing.clock import find_clock_use
 from ensemblectl.saving.observing.fallbacks.odd_records import describe_odd_record
 from ensemblectl.saving.observing.fallbacks.search import run_with_fallbacks
 from ensemblectl.saving.observing.fallbacks.single_rows import check_single_rows
-from ensemblectl.saving.observing.independence import check_repeatable, check_rows_independent, extend_categories
+from ensemblectl.saving.observing.independence import (
+    check_members_repeatable,
+    check_rows_independent,
+    extend_categories,
+)
 from ensemblectl.saving.observing.kept_state import probe_kept_state
 from ensemblectl.saving.observing.keys import describe_keys
 from ensemblectl.saving.observing.nulls import choose_nulls
@@ -52,7 +56,7 @@ def observe_separate_functions(
         plain, runs = run_with_fallbacks(definition, workspace.record, run_variant)
     sample = workspace.sample.move_to_front(runs[0].sample.positions[0])
     warnings = list(plain.notes)
-    check_repeatable(plain, runs)
+    check_members_repeatable(plain, runs[0])
     own_outputs = run_own_models(plain, runs, progress.show, warnings)
     record = choose_nulls(plain, sample, workspace.record, warnings)
     record = describe_keys(plain, sample, runs, record, warnings)
@@ -83,15 +87,15 @@ def _run_variant(
         return runs
     probe_kept_state(plain, runs)
     if plain.definition.takes_single_rows:
-        check_repeatable(plain, runs)  # random results would seem to depend on the other rows
+        check_members_repeatable(plain, runs[0])  # random results would seem to depend on the other rows
         check_single_rows(plain, data, record, runs)
     elif plain.definition.is_batched and plain.definition.has_user_code:
         # An axis of folds, or a tuple of columns, may be as long as the batch by chance.
         plain.run(runs[0].sample.append(sample.take([0])))
         cause = describe_odd_record(plain, runs[0], record)
         if cause is not None:
-            # Single rows are no remedy for random code, or for code that mixes the records of `data` too.
-            check_repeatable(plain, runs)
+            # Single rows are no remedy for a random member, or for code that mixes the records of `data` too.
+            check_members_repeatable(plain, runs[0])
             _check_batching(plain, data, runs, record, [])
             raise SaveError(cause)
     return runs

@@ -68,7 +68,7 @@ def build_project(build: BuildRequest) -> SaveReport:
         cause = str(error) if isinstance(error, EnsembleError) else summarize_error(error)
         raise ReproductionError(f"the stored copy cannot be imported: {cause}") from error
 
-    finder = ModelFinder(root)
+    finder = ModelFinder(root, is_enabled=list(build.request.members) != [_NO_MEMBER])
     run_copy = _record_copy if build.survey.ledger.has_side_effects else _compare_copy
     copy = run_copy(build, finder, progress)
     obstacles = _list_obstacles(copy.models, build)
@@ -82,7 +82,7 @@ def build_project(build: BuildRequest) -> SaveReport:
             except (ReproductionError, DependenceError):
                 raise
             except EnsembleError as error:
-                if copy.recording is None:  # a new process tries again, and runs the records again
+                if not build.survey.ledger.has_outside_effects:  # a new process tries again, and runs the records again
                     raise
                 cause = describe_failure_with_members(error)
                 break
@@ -114,7 +114,8 @@ def _record_copy(build: BuildRequest, finder: ModelFinder, progress: Progress) -
         except SaveError as error:
             raise ReproductionError(f"in the stored copy, {error}") from error
         reference = reference.add_varying(find_varying_keys(reference.results[row], result))
-        reference = _compare_result(reference, row, result, finder, sample.positions[0])
+        if build.survey.ledger.has_repeatable_results:
+            reference = _compare_result(reference, row, result, finder, sample.positions[0])
         rows.append(row)
 
     models = finder.list_models(build.survey.entry.module)
@@ -203,7 +204,7 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str]) -> 
         modules=build.survey.modules,
         results=[reference.results[row] for row in rows],
         varying=reference.varying,
-        reason="none of them can be a member" if models else "it calls no model of a supported library",
+        reason=_explain_no_members(request.members, has_models=bool(models)),
     )
     definition = replace(arguments.definition, project=project)
     arguments = replace(
@@ -226,6 +227,12 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str]) -> 
         raise
     unplanned = {name: f"runs as it is, because {obstacle}" for name, obstacle in obstacles.items()}
     return replace(report, calls={**report.calls, **unplanned})
+
+
+def _explain_no_members(patterns: Sequence[str], *, has_models: bool) -> str:
+    if list(patterns) == [_NO_MEMBER]:
+        return f"--member is {_NO_MEMBER}"
+    return "none of them can be a member" if has_models else "it calls no model of a supported library"
 
 
 def _find_faulty_members(message: str, names: Iterable[str]) -> dict[str, str]:

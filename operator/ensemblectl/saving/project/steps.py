@@ -81,7 +81,8 @@ def _adopt_reference(survey: Survey, live: Reference, rows: Sequence[int] | None
         reference = reference.add_varying(find_process_keys(expected, result))
     expected_results = [expected.mask(reference.varying) for expected, _ in pairs]
     imported_results = [result.mask(reference.varying) for _, result in pairs]
-    if compare_results(expected_results, imported_results, tolerances.FP32)[0]:
+    is_comparable = survey.ledger.has_repeatable_results
+    if is_comparable and compare_results(expected_results, imported_results, tolerances.FP32)[0]:
         raise ReproductionError("a new import gives other results than the live function")
     return replace(survey, reference=reference.without_objects())
 
@@ -103,7 +104,7 @@ def _build(build: BuildRequest) -> SaveReport:
     except (ReproductionError, DependenceError):
         raise
     except EnsembleError as error:
-        if build.survey.ledger.has_side_effects:  # a second attempt would run the records a third time
+        if build.survey.ledger.has_outside_effects:  # a second attempt would run the records a third time
             error.args = (f"{error}\nto serve the models as they are, pass --member none",)
             raise
         obstacle = describe_failure_with_members(error)

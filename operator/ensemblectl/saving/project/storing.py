@@ -64,7 +64,7 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
         variables=variables.defaults,
         rewrites_files=bool(survey.rewritten),
     )
-    writer = ArchiveWriter(selection, texts.contents | dict(_list_metadata(survey.packages)), earlier_large_files)
+    writer = ArchiveWriter(selection, texts.contents | dict(_list_metadata(survey)), earlier_large_files)
     stored = writer.write(index, archive, Progress())
     lines = summary.describe_selection(selection, root, stored_outside)
     warnings = list(summary.list_warnings(selection, root, texts.redacted, variables))
@@ -87,13 +87,15 @@ def _list_relocated(roots: Sequence[Path], named: Collection[str], elsewhere: El
     return tuple(sorted(map(str, {*roots, *parents, *elsewhere.written_folders} - {Path("/")})))
 
 
-def _list_metadata(packages: Collection[Path]) -> Iterator[tuple[Path, bytes]]:
+def _list_metadata(survey: Survey) -> Iterator[tuple[Path, bytes]]:
     """Yield the metadata of each editable package, which may read its own version."""
     installation = read_installation()
-    for path in packages:
-        for name in installation.find_packages([path.stem]):
+    renamed = {Path(folder): module for module, folder in survey.entry.renamed_packages.items()}
+    for path in survey.packages:
+        import_path = Path(survey.entry.import_paths[0]) if path in renamed else path.parent
+        for name in installation.find_packages([renamed.get(path, path.stem)]):
             package = installation.packages[name]
             text = package.distribution.read_text("METADATA")
             if text is not None and package.project is not None and path.is_relative_to(package.project):
                 folder = f"{name.replace('-', '_')}-{package.distribution.version}.dist-info"
-                yield path.parent / folder / "METADATA", text.encode()
+                yield import_path / folder / "METADATA", text.encode()

@@ -12,11 +12,18 @@ from pathlib import Path
 from types import ModuleType
 
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.functions.generators import watch_seeds
 from ensemble_runtime.functions.project.entry import EntryError, call_project, import_entry
 from ensemble_runtime.functions.project.index import Entry
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
-from ensemblectl.saving.observing.predict.reference import Reference, repeat_records, run_first_pass, run_watched
+from ensemblectl.saving.observing.predict.reference import (
+    SUBJECT,
+    Reference,
+    repeat_records,
+    run_first_pass,
+    run_watched,
+)
 from ensemblectl.saving.observing.predict.results import compute_results
 from ensemblectl.saving.packing.distributions.installed import read_installation
 from ensemblectl.saving.packing.user_code import is_user_module, is_user_source, select_installed
@@ -26,6 +33,7 @@ from ensemblectl.saving.project.files.changes import FileChanges
 from ensemblectl.saving.project.messages import Request, Survey
 from ensemblectl.saving.reading.records.file_records import FileArguments
 from ensemblectl.saving.running.plain import PlainEnsemble
+from ensemblectl.saving.running.repetition import RepetitionWatch
 
 _REPETITION_SECONDS = 2.0
 """`build` repeats all records anyway."""
@@ -35,12 +43,13 @@ def survey_project(request: Request) -> Survey:
     """Return the results of a project's function, and all that it has used.
 
     Raises:
-        SaveError: The project cannot be imported, or its function fails or is random.
+        SaveError: The project cannot be imported, or its function fails.
     """
     started_ns = time.time_ns()
     initial_paths = list(sys.path)
     progress = Progress()
     recorder = AccessRecorder()
+    watch_seeds()
     progress.show(f"importing {request.entry}", is_slow=True)
     with recorder.record():
         _import(request.entry)
@@ -53,11 +62,13 @@ def survey_project(request: Request) -> Survey:
 
     modules = _list_user_modules()
     sources = [Path(vars(module)["__file__"]).absolute() for module in modules]
-    packages = sorted(set(map(_find_package, modules)))
+    renamed = dict(_list_renamed_packages())
+    packages = sorted({*map(_find_package, modules), *map(Path, renamed.values())})
     named = {*recorder.accesses.modules, *(name for path in sources for name in _list_imports(path))}
     import_paths = (*request.entry.import_paths, *_list_import_paths(packages, initial_paths))
+    imports = {"import_paths": tuple(dict.fromkeys(import_paths)), "renamed_packages": renamed}
     return Survey(
-        entry=request.entry.model_copy(update={"import_paths": tuple(dict.fromkeys(import_paths))}),
+        entry=request.entry.model_copy(update=imports),
         reference=reference.without_objects(),
         file_arguments=file_arguments,
         accesses=recorder.accesses,
@@ -76,16 +87,17 @@ def _run_sample(
     """Return the reference, and `Survey.rewritten`."""
     definition, ledger = arguments.definition, request.ledger
     sample = arguments.sample if request.surveyed_rows is None else arguments.sample.take(request.surveyed_rows)
+    watch = RepetitionWatch(_list_user_modules, ledger, SUBJECT)
     with recorder.record():
-        reference = run_first_pass(definition, sample, progress, ledger)
+        reference = run_first_pass(definition, sample, progress, ledger, watch)
     changed = changes.list_changed_files()
     if changed and not ledger.has_side_effects:
         ledger.side_effect = f"function 'predict' writes the file {changed[0].name}"
-    if ledger.has_side_effects:
+    if request.surveyed_rows is None:  # otherwise the live function has been repeated
+        with recorder.record():
+            reference = repeat_records(definition, sample, reference, ledger, watch, _REPETITION_SECONDS)
+    if ledger.has_outside_effects:
         return reference, changes.list_rewritten_files()
-
-    with recorder.record():
-        reference = repeat_records(definition, sample, reference, _REPETITION_SECONDS)
     return reference, _find_removed_files(arguments, recorder)
 
 
@@ -172,6 +184,20 @@ def _find_package(module: ModuleType) -> Path:
     depth = str(vars(module)["__name__"]).count(".")
     candidates = [own_path, *own_path.parents][depth : depth + 1]
     return next((each for each in candidates if each.stem == top), own_path)
+
+
+def _list_renamed_packages() -> Iterator[tuple[str, str]]:
+    """Yield the name and the folder of each editable package whose folders do not spell its name."""
+    installation = read_installation()
+    for module in filter(is_user_module, list(sys.modules.values())):
+        name = str(vars(module).get("__name__"))
+        folder = Path(next(iter(vars(module).get("__path__") or ()), ""))
+        parts = tuple(name.split("."))
+        if not folder.is_absolute() or folder.parts[-len(parts) :] == parts:
+            continue
+        projects = [installation.packages[package].project for package in installation.find_packages([name])]
+        if any(project is not None and folder.is_relative_to(project) for project in projects):
+            yield name, str(folder.resolve())
 
 
 def _list_import_paths(packages: Sequence[Path], initial_paths: Sequence[str]) -> list[str]:

@@ -8,6 +8,8 @@ from typing import Any
 
 import torch
 
+from ensemblectl.saving.reading.containers import register_container
+
 
 @contextmanager
 def preserve_module(module: Any) -> Iterator[None]:
@@ -24,30 +26,6 @@ def _register_attributes(stack: ExitStack, module: Any) -> None:
     """Have the stack restore a module's attributes, and the content of its lists and dictionaries."""
     for container in (vars(module), *vars(module).values()):
         register_container(stack, container)
-
-
-def register_container(stack: ExitStack, container: Any) -> None:
-    """Have the stack restore the content of a dictionary or a list, and remove what is added to a set."""
-    if isinstance(container, dict):
-        stack.callback(_restore_dictionary, container, list(container.items()))
-    elif isinstance(container, list):
-        stack.callback(_restore_list, container, list(container))
-    elif isinstance(container, set):
-        stack.callback(container.intersection_update, set(container))
-
-
-def _restore_dictionary(dictionary: dict[Any, Any], items: list[tuple[Any, Any]]) -> None:
-    # Only a changed one is written, because a subclass may be read-only.
-    for key in dictionary.keys() - dict(items).keys():
-        del dictionary[key]
-    for key, value in items:
-        if key not in dictionary or dictionary[key] is not value:
-            dictionary[key] = value
-
-
-def _restore_list(values: list[Any], earlier: list[Any]) -> None:
-    if list(map(id, values)) != list(map(id, earlier)):
-        values[:] = earlier
 
 
 def _restore_buffer(buffer: Any, earlier: Any) -> None:

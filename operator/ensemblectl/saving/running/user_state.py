@@ -1,22 +1,29 @@
-"""Undoes what calls on the CPU leave in the objects of a GPU notebook.
+"""Undoes what the runs of `save` leave in the user's live objects, which are pickled afterwards.
 
-Code that fills a cache on its first call would keep tensors on the CPU, and then fail beside its weights on the GPU.
+A counter would otherwise start with the records of the sample. In a GPU notebook, code that fills a cache on its first
+call would keep tensors on the CPU, and then fail beside its weights on the GPU.
 """
 
 from __future__ import annotations
 
-import functools
+import random
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from types import FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import FunctionType, ModuleType
 from typing import Any
 
-from ensemblectl.saving.packing.user_code import is_user_module, list_names
-from ensemblectl.saving.reading.definition import Definition
+import numpy as np
 
-_CACHED_FUNCTION: Any = type(functools.cache(len))
+from ensemblectl.saving.packing.user_code import is_user_module, list_names
+from ensemblectl.saving.reading.containers import register_container
+from ensemblectl.saving.reading.definition import Definition
+from ensemblectl.saving.running.ledger import RunLedger
+from ensemblectl.saving.running.state_walk import CACHED_FUNCTION, StateWalk, has_user_code, is_user_class
+
 _ABSENT = object()
+_MAX_COPIED_BYTES = 2**26
+"""The limit applies to all arrays together."""
 
 
 @contextmanager
@@ -28,9 +35,8 @@ def preserve_user_state(definition: Definition) -> Iterator[None]:
         return
     from ensemblectl.saving.reading.cpu_calls import CallsInMode  # it imports torch
 
-    functions = [definition.combine, *(each.function for each in definition.functions)]
-    roots = [function.__wrapped__ for function in functions if isinstance(function, CallsInMode)]
-    snapshot = _Snapshot([*roots, *(model.original for model in models)])
+    roots = [function.__wrapped__ for function in list_functions(definition) if isinstance(function, CallsInMode)]
+    snapshot = _Snapshot(StateWalk(_may_cache_tensors), [*roots, *(model.original for model in models)])
     try:
         yield
     finally:
@@ -39,77 +45,77 @@ def preserve_user_state(definition: Definition) -> Iterator[None]:
             snapshot.restore()
 
 
-class _Snapshot:
-    """Holds shallow copies, so it needs no memory for weights. Objects of libraries other than torch are opaque."""
+@contextmanager
+def preserve_changing_state(definition: Definition, ledger: RunLedger) -> Iterator[None]:
+    """Restore what live functions reach, if the block finds that they have state. A project is imported again."""
+    roots = list_functions(definition) if definition.project is None else ()
+    snapshot = _Snapshot(StateWalk(), roots, array_bytes=_MAX_COPIED_BYTES)
+    try:
+        yield
+    finally:
+        if ledger.state is not None:
+            snapshot.restore()
 
-    def __init__(self, roots: Iterable[Any]) -> None:
+
+def list_functions(definition: Definition) -> list[Any]:
+    """Return the user's functions, each within the adapters of `save`."""
+    return [definition.combine, *(each.function for each in definition.functions)]
+
+
+class _Snapshot:
+    """Holds shallow copies, so it needs no memory for weights."""
+
+    def __init__(self, walk: StateWalk, roots: Iterable[Any], array_bytes: int = 0) -> None:
         self._restorations = ExitStack()
-        visited = {}
-        pending = list(roots)
-        while pending:
-            value = pending.pop()
-            if not isinstance(value, str | int | float) and id(value) not in visited:
-                visited[id(value)] = value
-                with suppress(Exception):  # a proxy's own methods may raise anything
-                    pending += self._visit(value)
+        self._array_bytes = array_bytes
+        for _, value in walk.walk(roots):
+            with suppress(Exception):  # a proxy's own methods may raise anything
+                self._record_content(value)
+                if walk.has_own_attributes(value):
+                    register_container(self._restorations, vars(value))
 
     def restore(self) -> None:
         self._restorations.close()
 
-    def _visit(self, value: Any) -> Iterable[Any]:
-        """Record the state of one object, and return the objects that it refers to."""
-        from ensemblectl.saving.reading.module_state import register_container  # it imports torch
+    def _record_content(self, value: Any) -> None:
+        register = self._restorations.callback
+        register_container(self._restorations, value)
+        if isinstance(value, FunctionType) and has_user_code(value):
+            self._record_function(value)
+        elif isinstance(value, CACHED_FUNCTION):
+            register(_clear_if_filled, value, value.cache_info().misses)
+        elif isinstance(value, type) and is_user_class(value):
+            for name, attribute in vars(value).items():
+                register(_restore_class_attribute, value, name, attribute)
+        elif isinstance(value, ModuleType) and is_user_module(value):
+            for name, variable in vars(value).items():
+                register(_restore_global, vars(value), name, variable)
+        elif type(value) is random.Random:
+            register(value.setstate, value.getstate())
+        elif isinstance(value, np.random.Generator):
+            register(setattr, value.bit_generator, "state", value.bit_generator.state)
+        elif type(value) is np.ndarray and value.flags.writeable and value.nbytes <= self._array_bytes:
+            self._array_bytes -= value.nbytes
+            register(_restore_array, value, value.copy())
 
-        if isinstance(value, dict | list | set | tuple):
-            register_container(self._restorations, value)
-            return value.values() if isinstance(value, dict) else value
-        if isinstance(value, FunctionType):
-            return self._visit_function(value)
-        if isinstance(value, MethodType):
-            return value.__self__, value.__func__
-        if isinstance(value, functools.partial):
-            return value.func, value.args, value.keywords
-        if isinstance(value, staticmethod | classmethod | _CACHED_FUNCTION):
-            if isinstance(value, _CACHED_FUNCTION):
-                self._restorations.callback(_clear_if_filled, value, value.cache_info().misses)
-            return [value.__wrapped__]
-        if isinstance(value, type):
-            return self._visit_class(value)
-        if isinstance(value, ModuleType):
-            return filter(callable, vars(value).values()) if is_user_module(value) else ()
-        return (type(value), getattr(value, "__dict__", None)) if _may_cache_tensors(value) else ()
-
-    def _visit_function(self, function: FunctionType) -> Iterator[Any]:
-        yield from (vars(function), function.__defaults__, function.__kwdefaults__)
-        if not is_user_module(sys.modules.get(function.__globals__.get("__name__", ""))):
-            return  # a decorator, such as `torch.no_grad`, has the user's function among its attributes
+    def _record_function(self, function: FunctionType) -> None:
         for name in list_names(function):
             value = function.__globals__.get(name, _ABSENT)
             self._restorations.callback(_restore_global, function.__globals__, name, value)
-            yield value
         for cell in function.__closure__ or ():
             with suppress(ValueError):  # a cell may be empty
                 self._restorations.callback(setattr, cell, "cell_contents", cell.cell_contents)
-                yield cell.cell_contents
-
-    def _visit_class(self, owner: type) -> Iterator[Any]:
-        if not _is_user_class(owner):
-            return
-        yield from owner.__bases__
-        for name, value in vars(owner).items():
-            self._restorations.callback(_restore_class_attribute, owner, name, value)
-            yield value
 
 
-def _is_user_class(owner: type) -> bool:
-    return is_user_module(sys.modules.get(owner.__module__))
+def _restore_array(values: np.ndarray[Any, Any], earlier: np.ndarray[Any, Any]) -> None:
+    if values.flags.writeable and values.shape == earlier.shape:
+        values[...] = earlier
 
 
 def _may_cache_tensors(value: object) -> bool:
-    """Return whether an object is the user's, a torch module, or a wrapper around one, such as a pipeline."""
+    """Return whether an object is a torch module, or a wrapper around one, such as a pipeline."""
     parts = [value, *getattr(value, "__dict__", {}).values()]
-    has_module = any(isinstance(part, sys.modules["torch"].nn.Module) for part in parts)
-    return has_module or isinstance(value, SimpleNamespace) or _is_user_class(type(value))
+    return any(isinstance(part, sys.modules["torch"].nn.Module) for part in parts)
 
 
 def _clear_if_filled(function: Any, misses: int) -> None:

@@ -10,7 +10,7 @@ from ensemblectl.saving.tensors.unbatched.limits import describe_serialized_limi
 
 
 def list_limits(signature: Signature, *, has_originals: bool) -> list[str]:
-    """Describe the limits that a later record may exceed, and the values that it may lose."""
+    """Describe the limits that a later record may exceed."""
     warnings = describe_serialized_limits(signature.layout, "inputs", signature.inputs)
     warnings += describe_serialized_limits(signature.layout, "outputs", signature.outputs)
     explained = signature.truncated_inputs | list_serialized_tensors(signature.layout)
@@ -23,10 +23,11 @@ def list_limits(signature: Signature, *, has_originals: bool) -> list[str]:
             description += ", and a longer one runs on the original model"
         warnings.append(f"{description}; see `maxLength`")
     warnings += describe_entry_limits(signature.layout)
-    return warnings + _describe_columns(signature)
+    return warnings
 
 
-def _describe_columns(signature: Signature) -> list[str]:
+def describe_columns(signature: Signature) -> list[str]:
+    """Describe the values that a later record may lose."""
     warnings = []
     columns = signature.layout.record.columns
     closed = [str(each.name) for each in columns if each.categories is not None and not each.extends_categories]

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from ensemble_runtime.migrations.saved_folders import list_old_entries
 from ensemblectl.local.training.wheels import PACKAGES
+from ensemblectl.manifest_file import GENERATED
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.distributions.wheels import is_saved_wheel
 
@@ -22,11 +25,10 @@ PROJECT_ARCHIVE = "stored.zip"
 SAMPLES = "ensemble.samples.npz"
 BACKGROUND = "background.npz"
 MANIFEST = "ensemble.yaml"
-GENERATED = ".generated.json"
-"""The manifest without the user's settings, from which the next `save` recognizes them."""
 
 DRAFT_PREFIX = ".save-"
 
+_DRAFT = "draft"
 _HEADING = b"# Written by ensemblectl.save"
 _ENTRIES = (MEMBERS, FUNCTIONS, ORIGINALS, SAMPLES, BACKGROUND, GENERATED)
 
@@ -48,8 +50,9 @@ def draft_folder(folder: Path) -> Iterator[Path]:
     except OSError as error:
         raise SaveError(f"{folder}: {error.strerror}; choose another folder") from error
     try:
-        with temporary as name:
-            draft, earlier = Path(name, "draft"), Path(name, "earlier")
+        with temporary as name, _lock_folder(Path(name)):
+            _remove_abandoned_drafts(folder)
+            draft, earlier = Path(name, _DRAFT), Path(name, "earlier")
             (draft / MEMBERS).mkdir(parents=True)
             earlier.mkdir()
             yield draft
@@ -58,6 +61,32 @@ def draft_folder(folder: Path) -> Iterator[Path]:
         for path in created:
             with suppress(OSError):  # after a success it is not empty
                 path.rmdir()
+
+
+@contextmanager
+def _lock_folder(folder: Path) -> Iterator[bool]:
+    """Yield whether this process has got a lock on a folder. The kernel releases it if the process is killed."""
+    if sys.platform == "win32":
+        yield False
+        return
+    import fcntl  # Windows lacks it
+
+    with ExitStack() as cleanup:
+        is_locked = False
+        with suppress(OSError):  # another `save` has it, or the file system has no locks
+            descriptor = os.open(folder, os.O_RDONLY)
+            cleanup.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            is_locked = True
+        yield is_locked
+
+
+def _remove_abandoned_drafts(folder: Path) -> None:
+    """A killed `save` leaves its draft behind, with records of its sample."""
+    for draft in folder.glob(f"{DRAFT_PREFIX}*/{_DRAFT}"):
+        with _lock_folder(draft.parent) as is_abandoned:
+            if is_abandoned:
+                shutil.rmtree(draft.parent, ignore_errors=True)
 
 
 def _is_from_save(folder: Path) -> bool:

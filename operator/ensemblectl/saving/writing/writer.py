@@ -83,6 +83,8 @@ class FolderWriter:
             spec["transforms"][0]["options"]["listRecords"] = True
         if self.observation.plain.is_sealed:
             spec["transforms"][0]["options"]["sideEffects"] = True
+        if self.observation.is_stateful:
+            spec["transforms"][0]["options"]["stateful"] = True
         if self.observation.gpu is not None:
             spec["transforms"][0]["options"]["gpu"] = self.observation.gpu.model_dump(by_alias=True)
         originals = self._write_originals(spec["members"], warnings)

@@ -48,7 +48,14 @@ class FunctionsOptions(TransformOptions):
     exact_results: bool = Field(False, description="JSON responses keep a result that is a list of one number.")
     list_records: bool = Field(False, description="Each record is a bare list, which the only input holds.")
     side_effects: bool = Field(
-        False, description="The functions write or send something, so they run only for a client's record, and once."
+        False,
+        description=(
+            "The functions write or send something, keep state or are random, so they run only for a client's record, "
+            "and once."
+        ),
+    )
+    stateful: bool = Field(
+        False, description="The functions keep state between records, so `serving.transformWorkers` defaults to 1."
     )
     gpu: GpuNeeds | None = optional("The workers of `predict` run on GPUs, with all its models.")
     varying_results: tuple[tuple[str, ...], ...] = Field(

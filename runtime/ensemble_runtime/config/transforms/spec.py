@@ -174,9 +174,24 @@ def find_functions_options(ensemble: Transformable) -> FunctionsOptions | None:
 
 
 def has_side_effects(ensemble: Transformable) -> bool:
-    """Return whether the saved functions write or send something, so that only a client's record may run them."""
+    """Return whether the saved functions have side effects, so that only a client's record may run them."""
     options = find_functions_options(ensemble)
     return options is not None and options.side_effects
+
+
+def is_stateful(ensemble: Transformable) -> bool:
+    """Return whether the saved functions keep state between records, which ends with their worker."""
+    return _has_stateful_functions(ensemble.transforms or ())
+
+
+def _has_stateful_functions(transforms: Sequence[TransformSpec]) -> bool:
+    options = transforms[0].parse_options() if transforms else None
+    return isinstance(options, FunctionsOptions) and options.stateful
+
+
+def needs_one_worker(ensemble: Transformable) -> bool:
+    """Return whether further workers would split the functions' state, and the user has not asked for them."""
+    return is_stateful(ensemble) and count_transform_workers(ensemble.transforms, ensemble.serving) == 1
 
 
 def list_varying_keys(ensemble: Transformable, output: str) -> list[tuple[str, ...]]:
@@ -247,6 +262,8 @@ def count_transform_workers(transforms: Sequence[TransformSpec] | None, serving:
         return 0
     # With a second worker, small items need not share an interpreter with a large one.
     default = serving.gateway_count * (1 if is_batched(transforms) and not _is_saved_alone(transforms) else 2)
+    if _has_stateful_functions(transforms):
+        default = 1
     return max(serving.transform_workers or default, serving.gateway_count)
 
 

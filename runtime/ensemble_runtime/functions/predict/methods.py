@@ -11,6 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from ensemble_runtime.functions.torch_tracing import is_torch_tracing
+
 CALL = "__call__"
 ROUTED_METHODS = (CALL, "forward", "predict", "predict_proba", "decision_function")
 
@@ -27,6 +29,8 @@ class _BoundRoute:
         self._handler = handler
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        if is_torch_tracing():  # the trace would keep a member's output as a constant
+            return self.__wrapped__(*args, **kwargs)
         return self._handler(self.__wrapped__, args, kwargs)
 
     def __getattr__(self, name: str) -> Any:

@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import cache, partial
+from importlib.machinery import ModuleSpec
+from importlib.util import spec_from_file_location
 from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
@@ -36,6 +38,23 @@ class _Project:
     guard: Guard
 
 
+@dataclass
+class _RenamedPackageFinder:
+    """Stands in for the finder of an editable installation."""
+
+    folders: dict[str, str]
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if name not in self.folders:
+            return None
+        folder = self.folders[name]
+        if Path(folder, "__init__.py").is_file():
+            return spec_from_file_location(name, Path(folder, "__init__.py"))
+        namespace = ModuleSpec(name, None)
+        namespace.submodule_search_locations = [folder]
+        return namespace
+
+
 _current: _Project | None = None
 
 
@@ -49,6 +68,9 @@ def import_entry(entry: Entry, root: str = "", guard: Guard = nullcontext) -> No
     os.chdir(root + entry.working_folder)
     folders = [root + path for path in entry.import_paths]
     sys.path[:0] = folders
+    if entry.renamed_packages:
+        packages = {name: root + folder for name, folder in entry.renamed_packages.items()}
+        sys.meta_path.insert(0, _RenamedPackageFinder(packages))
     _unload_hidden_modules(folders)
     importlib.invalidate_caches()
     sys.argv = [f"{entry.module.rpartition('.')[2]}.py"]  # the code may parse its arguments

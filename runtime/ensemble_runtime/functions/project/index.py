@@ -37,6 +37,8 @@ class Entry(_Stored):
     """A dotted name within the module."""
     working_folder: AbsolutePath
     import_paths: tuple[AbsolutePath, ...]
+    renamed_packages: dict[str, AbsolutePath] = {}
+    """The folder of each editable package that no import path leads to, as with `package-dir` of setuptools."""
 
     def __str__(self) -> str:
         return f"{self.module}:{self.attribute}"

@@ -6,6 +6,7 @@ import contextlib
 import gc
 import logging
 import os
+import random
 import signal
 import sys
 import threading
@@ -21,12 +22,14 @@ from ensemble_runtime.config.transforms.spec import (
 )
 from ensemble_runtime.config.verification import VerificationState
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.functions.generators import list_unseeded_generators, reseed_generators
 from ensemble_runtime.functions.transform import SavedRecordFunctions
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE
 from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.util.fork_safety import ForkWatch
+from ensemble_runtime.util.shared_imports import reseed_libraries
 from ensemble_runtime.verification.transforms import check_transforms, is_checked_on_requests
 from ensemble_runtime.workers.transform.batches import BatchRunner
 from ensemble_runtime.workers.transform.check_process import CheckProcess
@@ -69,7 +72,12 @@ def _load_checked_program(version: LiveVersion, arena: Arena, worker: int) -> Pr
     """Load a version in this worker, and run its stored check if that is this worker's task."""
 
     def load() -> Program:
-        return load_transforms(version, prepare_process(arena, worker))
+        program = load_transforms(version, prepare_process(arena, worker))
+        options = find_functions_options(version.config)
+        if options is not None and options.varying_results:  # after `seed(0)`, all workers would draw the same IDs
+            random.seed()
+            reseed_libraries()
+        return program
 
     if not _is_checking_worker(arena, worker) or not is_checked_on_requests(version.config):
         return load()
@@ -110,6 +118,7 @@ def load_shared_program(arena: Arena, doorbells: Doorbells, worker_set: int) -> 
         logger.warning("each transform worker loads the functions itself, which needs more memory: %s", obstacle)
         return None
     gc.collect()
+    generators = list_unseeded_generators()
     gc.freeze()  # the collector would otherwise write into pages that all workers share
 
     def check_in_child() -> bool:
@@ -118,6 +127,7 @@ def load_shared_program(arena: Arena, doorbells: Doorbells, worker_set: int) -> 
 
     def run_worker(worker: int) -> int:
         watch.reopen_files()
+        reseed_generators(generators)
         is_verified = False
         if _is_checking_worker(arena, worker) and is_checked_on_requests(version.config):
             with _publishing_errors(arena, worker):

@@ -14,7 +14,6 @@ import pytest
 from ensemble_runtime.compare.tolerances import FP32
 from ensemble_runtime.evaluation.varying_results import clear_output
 from ensemble_runtime.verification.comparison import is_same_result
-from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import read_arguments
 from ensemblectl.saving.observing.predict.reference import run_reference
 from ensemblectl.saving.progress import Progress
@@ -60,9 +59,10 @@ def test_rounded_duration_is_found_and_a_predicted_one_is_not():
         lambda record: [record["x"], random.random()],
     ],
 )
-def test_random_prediction_is_rejected(predict):
-    with pytest.raises(SaveError, match="is random"):
-        find_varying(predict)
+def test_changing_prediction_does_not_pass_for_a_part_that_describes_the_call(predict):
+    arguments = read_arguments({}, None, [{"x": 1.5}, {"x": 2.5}], predict=predict, batched=False)
+    run_reference(arguments.definition, arguments.sample, Progress(), arguments.ledger)
+    assert not arguments.ledger.has_repeatable_results
 
 
 def test_replica_ignores_only_the_varying_keys():

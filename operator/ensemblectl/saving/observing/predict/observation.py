@@ -62,7 +62,7 @@ def observe_predict(
     See `Arguments` for `reference` and `recording`.
 
     Raises:
-        SaveError: The function fails or is random, or cannot be served even on its own methods.
+        SaveError: The function fails, or cannot be served even on its own methods.
     """
     modules = [model.original for model in definition.models if model.kind is Kind.TORCH]
     if modules and definition.project is None:
@@ -143,7 +143,9 @@ def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result],
         base, expected, traces = mask_varying(base, expected, traces)
     record_seconds = max((time.monotonic() - started) / len(traces), min(trace.seconds for trace in traces))
     warnings = list(_describe_varying(base))
-    drift = _measure_drift(base.models, expected[: len(traces)], [trace.result for trace in traces], warnings)
+    drift = 0.0
+    if workspace.ledger.has_independent_results:
+        drift = _measure_drift(base.models, expected[: len(traces)], [trace.result for trace in traces], warnings)
     obstacles: dict[str, str] = {}
     for trace in traces:
         obstacles = dict(trace.obstacles) | obstacles

@@ -12,7 +12,7 @@ from typing import Any
 from ensemble_runtime.compare import tolerances
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.observation import SampleBudget
-from ensemblectl.saving.observing.predict import varying
+from ensemblectl.saving.observing.predict import devices, varying
 from ensemblectl.saving.observing.predict.results import compare_results, compute_results
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import Definition
@@ -20,9 +20,14 @@ from ensemblectl.saving.reading.records.plain_results import Result, VaryingKeys
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.ledger import RunLedger
 from ensemblectl.saving.running.plain import PlainEnsemble
+from ensemblectl.saving.running.repetition import RepetitionWatch
+from ensemblectl.saving.running.user_state import list_functions
 
+SUBJECT = "function 'predict'"
 _MAX_RECORDS = 128
-_REPETITIONS = 16
+_MIN_REPEATED_RECORDS = 8
+_FURTHER_RECORDS_SECONDS = 0.25
+_MIN_LATER_RECORDS = 2
 _SLOW_RUNS = 3
 _REPETITION_SECONDS = 10.0
 
@@ -44,13 +49,14 @@ class Reference:
 
 
 def run_reference(definition: Definition, sample: Sample, progress: Progress, ledger: RunLedger) -> Reference:
-    """Return the results of the user's own function and objects. Unless it has side effects, some are repeated.
+    """Return the results of the user's own function and objects, some of which are repeated.
 
     Raises:
-        SaveError: The function fails, or its predictions are random.
+        SaveError: The function fails.
     """
-    reference = run_first_pass(definition, sample, progress, ledger)
-    return reference if ledger.has_side_effects else repeat_records(definition, sample, reference)
+    watch = RepetitionWatch(partial(list_functions, definition), ledger, SUBJECT)
+    reference = run_first_pass(definition, sample, progress, ledger, watch)
+    return repeat_records(definition, sample, reference, ledger, watch)
 
 
 def run_watched(definition: Definition, function: Callable[[Any], Any], sample: Sample, ledger: RunLedger) -> Result:
@@ -65,7 +71,9 @@ def run_watched(definition: Definition, function: Callable[[Any], Any], sample: 
     return compute_results(plain, function, sample)[0]
 
 
-def run_first_pass(definition: Definition, sample: Sample, progress: Progress, ledger: RunLedger) -> Reference:
+def run_first_pass(
+    definition: Definition, sample: Sample, progress: Progress, ledger: RunLedger, watch: RepetitionWatch
+) -> Reference:
     """Run each of the first records once; see `run_reference`."""
     assert definition.combine is not None
     count = min(len(sample.records), _MAX_RECORDS)
@@ -79,6 +87,8 @@ def run_first_pass(definition: Definition, sample: Sample, progress: Progress, l
         except SaveError as error:
             error.args = (f"{error}, for record {sample.positions[row] + 1}",)
             raise
+        if row == 0:
+            watch.mark_loaded()
         reference = reference.add_varying(varying.find_timestamps(results[-1]))
         if budget.is_spent(len(results), sum(values.nbytes for values in results[-1].values())):
             break
@@ -86,34 +96,87 @@ def run_first_pass(definition: Definition, sample: Sample, progress: Progress, l
 
 
 def repeat_records(
-    definition: Definition, sample: Sample, reference: Reference, seconds: float = _REPETITION_SECONDS
+    definition: Definition,
+    sample: Sample,
+    reference: Reference,
+    ledger: RunLedger,
+    watch: RepetitionWatch,
+    seconds: float = _REPETITION_SECONDS,
 ) -> Reference:
-    """Return the reference with the parts that change between two runs of a record; see `run_reference`."""
-    assert definition.combine is not None
-    compute = partial(compute_results, PlainEnsemble(definition), definition.combine)
-    results = reference.results
-    deadline = time.monotonic() + seconds
-    for row in islice(cycle(range(len(results))), _REPETITIONS):
-        reference = _check_repetition(reference, row, compute(sample.take([row]))[0])
-        if time.monotonic() > deadline:
+    """Return the reference with the parts that change between two runs of a record, and enter state and randomness."""
+    repetition = _Repetition(definition, sample, reference)
+    if ledger.has_outside_effects:
+        _repeat_last_record(repetition, sample, ledger, watch)
+    else:
+        _repeat_twice(repetition, watch, seconds)
+    if repetition.differing_row is not None:
+        watch.add_other_result()
+    elif not ledger.has_side_effects:
+        repetition.find_durations()
+    return repetition.reference
+
+
+class _Repetition:
+    """Runs records of the reference again."""
+
+    def __init__(self, definition: Definition, sample: Sample, reference: Reference) -> None:
+        assert definition.combine is not None
+        self.reference = reference
+        self.differing_row: int | None = None
+        """That of a record whose prediction has changed."""
+        self._sample = sample
+        self._compute = partial(compute_results, PlainEnsemble(definition), definition.combine)
+
+    def run(self, row: int) -> None:
+        """Run a record, and compare its result."""
+        expected = self.reference.results[row]
+        try:
+            (repeated,) = self._compute(self._sample.take([row]))
+        except SaveError:  # the code may reject a record that it has seen
+            self.differing_row = row
+            return
+        self.reference = self.reference.add_varying(varying.find_varying_keys(expected, repeated))
+        keys = self.reference.varying
+        if compare_results([expected.mask(keys)], [repeated.mask(keys)], tolerances.FP32)[0]:
+            self.differing_row = row
+
+    def find_durations(self) -> None:
+        """A rounded duration may have been equal so far, and only some records may have one."""
+        results = self.reference.results
+        rows = {keys: row for row in reversed(range(len(results))) for keys in varying.list_durations(results[row])}
+        for row in sorted({row for keys, row in rows.items() if keys not in self.reference.varying})[:_SLOW_RUNS]:
+            with varying.slow_down():
+                (repeated,) = self._compute(self._sample.take([row]))
+            self.reference = self.reference.add_varying(varying.find_varying_keys(results[row], repeated))
+
+
+def _repeat_twice(repetition: _Repetition, watch: RepetitionWatch, seconds: float) -> None:
+    """Run as many records as the time allows, and then the same ones again, after which a cache is as it was."""
+    count = len(repetition.reference.results)
+    started = time.monotonic()
+    rows = []
+    for row in islice(cycle(range(count)), max(count, _MIN_REPEATED_RECORDS)):
+        repetition.run(row)
+        rows.append(row)
+        limit = seconds / 2 if len(rows) < _MIN_REPEATED_RECORDS else _FURTHER_RECORDS_SECONDS
+        if time.monotonic() - started > limit:
             break
-
-    # A rounded duration may have been equal so far, and only some records may have one.
-    rows = {keys: row for row in reversed(range(len(results))) for keys in varying.list_durations(results[row])}
-    for row in sorted({row for keys, row in rows.items() if keys not in reference.varying})[:_SLOW_RUNS]:
-        with varying.slow_down():
-            (repeated,) = compute(sample.take([row]))
-        reference = reference.add_varying(varying.find_varying_keys(results[row], repeated))
-    return reference
+    with watch.observe_state():
+        for row in rows:
+            repetition.run(row)
+    if repetition.differing_row is not None:
+        with watch.observe_draws():
+            repetition.run(repetition.differing_row)
 
 
-def _check_repetition(reference: Reference, row: int, repeated: Result) -> Reference:
-    reference = reference.add_varying(varying.find_varying_keys(reference.results[row], repeated))
-    expected = reference.results[row].mask(reference.varying)
-    differing, _ = compare_results([expected], [repeated.mask(reference.varying)], tolerances.FP32)
-    if differing:
-        raise SaveError(
-            "function 'predict' is random: it returns other values each time; call `eval()` on its modules, remove "
-            "random augmentation, or derive the seed from the record"
-        )
-    return reference
+def _repeat_last_record(repetition: _Repetition, sample: Sample, ledger: RunLedger, watch: RepetitionWatch) -> None:
+    """Spend the second run of one record, if the later steps can do without it."""
+    count = len(repetition.reference.results)
+    rows = ledger.select_rows(sample, range(count), at_least=0)
+    needed = _MIN_LATER_RECORDS + (devices.MIN_RESERVED_ROWS if devices.may_use_gpu() else 0)
+    if len(rows) <= needed or rows[-1] != count - 1:
+        watch.assume_state()
+        return
+    ledger.count_run(sample.take(rows[-1:]))
+    with watch.observe_state(), watch.observe_draws():
+        repetition.run(rows[-1])

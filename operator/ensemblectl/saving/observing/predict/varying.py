@@ -1,6 +1,6 @@
 """Recognizes the parts of a result that describe the call, and not the record: timestamps, durations and IDs.
 
-A part counts only if it has a key, and if its name or its value shows what it is. A score that varies is random.
+A part counts only if it has a key, and if its name or its value shows what it is. A score that varies is not one.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ from ensemble_runtime.functions.predict.methods import ROUTED_METHODS
 from ensemble_runtime.functions.predict.recognition import find_class
 from ensemble_runtime.functions.project.fingerprints import compute_fingerprint
 from ensemble_runtime.functions.project.loading import list_project_modules
+from ensemble_runtime.functions.torch_tracing import is_torch_tracing
 from ensemblectl.saving.packing.user_code import is_user_module, is_user_source
 from ensemblectl.saving.project.models.naming import name_models
 
@@ -47,8 +48,10 @@ class FoundModel:
 class ModelFinder:
     """Finds the outermost models. The steps of a pipeline and the layers of a network are parts of those."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, *, is_enabled: bool = True) -> None:
+        """Unless it `is_enabled`, it observes nothing, and finds no model."""
         self.root = root
+        self._is_enabled = is_enabled
         self._found: dict[object, FoundModel] = {}
         self._is_closed = False
         self._seen: dict[int, weakref.ref[Any]] = {}
@@ -66,8 +69,9 @@ class ModelFinder:
     @contextmanager
     def observe(self) -> Iterator[None]:
         """Observe the block, and the threads that it starts."""
-        threading.settrace(self._trace_call)
-        sys.settrace(self._trace_call)
+        if self._is_enabled:
+            threading.settrace(self._trace_call)
+            sys.settrace(self._trace_call)
         try:
             yield
         finally:
@@ -97,6 +101,8 @@ class ModelFinder:
     def _trace_call(self, frame: FrameType, event: str, _: Any) -> Callable[..., Any] | None:
         code = frame.f_code
         if code.co_name not in _FUNCTIONS or not code.co_argcount or threading.get_ident() in self._running:
+            return None
+        if is_torch_tracing():
             return None
         model = frame.f_locals.get(code.co_varnames[0])
         if not _is_model(model, code.co_name) or self._is_part_of_running_model(model, frame):

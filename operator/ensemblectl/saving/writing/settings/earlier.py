@@ -13,9 +13,9 @@ import yaml
 
 from ensemble_operator.api.document import documents
 from ensemble_runtime.errors import ManifestError
-from ensemblectl.manifest_file import read_text
+from ensemblectl.manifest_file import GENERATED, read_text
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.writing.folder import GENERATED, MANIFEST
+from ensemblectl.saving.writing.folder import MANIFEST
 from ensemblectl.saving.writing.settings.comments import Comment, read_comments
 from ensemblectl.saving.writing.settings.edits import Tree, get_value, to_tree
 
