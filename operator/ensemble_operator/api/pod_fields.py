@@ -60,6 +60,11 @@ class FieldSelector(Schema):
     field_path: str = Field(pattern=_FIELD_PATH, max_length=350, description="The field, such as `spec.nodeName`.")
 
 
+def is_reserved_variable(name: str) -> bool:
+    """Return whether only the operator sets a variable. Python reads the proxy variables in any case."""
+    return any(fnmatchcase(name.upper(), pattern) for pattern in _RESERVED_VARIABLES)
+
+
 class EnvVarSource(Schema):
     """The source of a variable's value."""
 
@@ -82,8 +87,7 @@ class EnvVar(Schema):
 
     @model_validator(mode="after")
     def _check_variable(self) -> Self:
-        # Python reads the proxy variables in any case.
-        if any(fnmatchcase(self.name.upper(), pattern) for pattern in _RESERVED_VARIABLES):
+        if is_reserved_variable(self.name):
             refuse([(("name",), f"got '{self.name}', which is reserved for the operator; remove it")])
         if self.value is not None and self.value_from is not None:
             refuse([(("valueFrom",), "cannot be combined with `value`; remove one of them")])

@@ -26,6 +26,8 @@ RUNTIME_TOO_OLD = "RuntimeTooOld"
 NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.sideEffects": 10,
     "transforms.options.stateful": 10,
+    "transforms.options.variables": 10,
+    "transforms.options.requiredVariables": 10,
 }
 """The first release whose runtime accepts a part of the spec.
 

@@ -139,7 +139,9 @@ class OfflineServer:
             config = config.model_copy(update={"verification": None})
         log = LogForwarder(filter_log)
         try:
-            runtime = RuntimeProcess(_configure_offline_serving(config), log=log.descriptor, tuning=planned.tuning)
+            runtime = RuntimeProcess(
+                _configure_offline_serving(config), log=log.descriptor, tuning=planned.tuning, is_private=True
+            )
         except BaseException:
             log.close()
             raise

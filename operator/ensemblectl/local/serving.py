@@ -19,6 +19,7 @@ from ensemble_operator.planner import Plan
 from ensemble_runtime.commands.table import SERVE
 from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, core_count
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
+from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
 from ensemble_runtime.config.sizes import shared_memory_bound
 from ensemble_runtime.config.transforms.spec import is_stateful
 from ensemble_runtime.config.updates import SNAPSHOTS_VARIABLE
@@ -64,6 +65,7 @@ class RuntimeProcess:
         updates: Path | None = None,
         tuning: Tuning = Tuning.BEFORE_SERVING,
         is_last: bool = False,
+        is_private: bool = False,
     ) -> None:
         """Start the runtime without waiting for readiness. The port must not be 0.
 
@@ -71,6 +73,7 @@ class RuntimeProcess:
             log: The file descriptor for the runtime's output. In a notebook, `sys.stderr` may have none.
             updates: The file that will hold an `Update`. Its folder also gets copies of each version's local files.
             is_last: See `start_subcommand`.
+            is_private: See `PRIVATE_VARIABLE`.
         """
         self._config = config
         self._cleanup = ExitStack()
@@ -85,6 +88,8 @@ class RuntimeProcess:
         elif _is_from_save(config):
             snapshots = tempfile.TemporaryDirectory(prefix="ensemblectl-")
             variables[SNAPSHOTS_VARIABLE] = self._cleanup.enter_context(snapshots)
+        if is_private:
+            variables[PRIVATE_VARIABLE] = "1"
         if tuning.value is not None and not is_stateful(config):  # tuning later would replace the workers
             variables[PROVISIONAL_VARIABLE] = tuning.value
         stop_seconds = config.serving.drain_ms / 1000 + _GRACE_SECONDS

@@ -13,6 +13,7 @@ from ensemble_operator.api.document import documents
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.manifests.objects import Object
+from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.errors import ManifestError
 from ensemblectl.authoring.manifest_layout import lay_out_columns
 from ensemblectl.push.files import find_sources
@@ -62,6 +63,20 @@ def remove_local_settings(document: Object) -> None:
         raise ManifestError(
             "spec.serving.predictionLog.uri: got a local folder, which is lost with its pod; "
             "use an object store or pvc://CLAIM/path"
+        )
+
+
+def check_required_variables(spec: EnsembleSpec) -> None:
+    """Raise `ManifestError` if the pods would lack a variable without which they do not start."""
+    options = find_functions_options(spec)
+    if options is None:
+        return
+    provided = {variable.name for variable in spec.placement.env or ()}
+    missing = [name for name in options.required_variables if name not in provided]
+    if missing:
+        raise ManifestError(
+            f"spec.placement.env: got no {', '.join(missing)}, which the saved code reads; add it with "
+            "`valueFrom.secretKeyRef`, or remove it from `requiredVariables`"
         )
 
 

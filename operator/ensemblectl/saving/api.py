@@ -89,7 +89,8 @@ def save(
         manifest: Settings to merge into the manifest, under ``metadata`` and ``spec``. Members and tensors are matched
             by their names, and None removes a setting.
         project: The folder of a project. The default is the working directory.
-        include: Paths or patterns of a project's files that are stored although they would be left out.
+        include: Paths or patterns of a project's files that are stored although they would be left out. For live
+            objects, the names of captured values that are stored although they look like secrets.
         exclude: Paths or patterns of a project's files that are left out.
 
     Raises:
@@ -117,7 +118,7 @@ def save(
         has_weighting = combine is None and predict is None
         names = [model.name for model in definition.models]
         weighting = read_weighting(rule, weights, names) if has_weighting else None
-        arguments = replace(arguments, definition=definition, weighting=weighting, ledger=ledger)
+        arguments = replace(arguments, definition=definition, weighting=weighting, ledger=ledger, included=include)
         report = _save_objects(destination, arguments, options, predict, data)
 
     report = replace(report, manifest=destination / MANIFEST)
@@ -156,8 +157,8 @@ def _save_objects(destination: Path, arguments: Arguments, options: Options, pre
                     *report.project,
                 ],
             )
-    if options.include or options.exclude:
-        notes.append("`include` and `exclude` have no effect, because live objects are stored without any files")
+    if options.exclude:
+        notes.append("`exclude` has no effect, because live objects are stored without any files")
     try:
         report = save_arguments(
             destination, arguments, options.manifest, verify=options.verify, explain=options.explain

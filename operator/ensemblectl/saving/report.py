@@ -46,6 +46,8 @@ class SaveReport:
     """For each member that the check has timed in place: the time of the model's own method over its own."""
     project: Sequence[str] = ()
     """For a project: one line for what is stored, and one for each reason to leave files out."""
+    variables: Sequence[str] = ()
+    """One line for the environment variables with a default, and one for the required ones."""
     side_effect: str | None = None
     """The first one that a record has had. The functions then run only for a client's record."""
     has_outside_effects: bool = False
@@ -70,6 +72,8 @@ class SaveReport:
                 "`serving.transformWorkers`"
             )
         lines += self.project
+        lines += self.variables
+        lines.append(f"the folder holds {self.records:,} records of `data`; `push` uploads those that replicas check")
         if self.devices:
             lines.append(f"verified on: {', '.join(self.devices)}")
         if self.placement:

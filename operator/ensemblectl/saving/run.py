@@ -68,7 +68,7 @@ def save_arguments(
         draft_folder(destination) as draft,
         tempfile.TemporaryDirectory() as scratch,
         HOSTS.keep_alive(),
-        collect_captures(),
+        collect_captures(arguments.included),
         preserve_user_state(definition),
         ExitStack() as cleanup,
     ):
@@ -102,6 +102,7 @@ def _write_folder(
 ) -> SaveReport:
     """Write and check the draft."""
     plain, rule = observation.plain, observation.rule
+    project = plain.definition.project
     captures = get_captures()
     warnings = list(observation.warnings)
     with _explaining_manifest_limits():
@@ -113,6 +114,10 @@ def _write_folder(
         explanation = write_background(workspace.data, signature, rule, draft, warnings) if explain else None
         cases = observation.cases or list_cases(plain, signature, rule, len(observation.runs))
         spec = writer.write_spec(stored, cases, explanation, warnings)
+        captures.check_credentials()
+        variables = captures.select_variables() if project is None else project.variables
+        if signature.has_transform:
+            spec["transforms"][0]["options"] |= variables.dump_options()
         warnings += list_unchecked_steps(writer.write_manifest(spec, cases))
 
     check = ServerCheck(None)
@@ -121,15 +126,15 @@ def _write_folder(
         merged = merge_settings(_read_generated(draft), read_earlier(destination), settings, str(destination.resolve()))
         gpu_members = list_gpu_members(next(documents(merged.text)).value)
         workspace.progress.show("serving the folder from a new process", is_slow=True)
-        with _naming_files(captures, workspace.sample) if plain.definition.project is None else nullcontext():
+        with _naming_files(captures, workspace.sample) if project is None else nullcontext():
             check = _verify(writer, spec, cases, warnings, gpu_members)
         warnings += list_isolation_warnings()
         workspace.progress.show("finding the packages that the code needs")
 
     generated = _read_generated(draft)
     warnings += provide_packages(draft, generated["spec"], captures, runs_trials=verify)
-    if plain.definition.project is None:  # the survey of a project has stored its files, and reported its secrets
-        warnings += [*captures.list_warnings(), *captures.describe_files(workspace.sample.records)]
+    if project is None:  # the survey of a project has stored its files
+        warnings += captures.describe_files(workspace.sample.records)
     warnings += _write_settings(generated, settings, draft, destination)
     restart_cause = find_restart_cause(destination, draft, warnings)
     warnings += plain.prober.list_warnings()
@@ -161,6 +166,7 @@ def _write_folder(
         precisions=describe_precisions(models),
         padding=describe_paddings(plain, observation.signature),
         speedups=speedups,
+        variables=variables.describe(),
         side_effect=workspace.ledger.side_effect if plain.is_sealed else None,
         has_outside_effects=workspace.ledger.has_outside_effects,
         state=workspace.ledger.state,

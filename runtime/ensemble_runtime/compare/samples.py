@@ -28,6 +28,8 @@ from ensemble_runtime.compare.subsets import MAX_VALUES, is_large_row, take_subs
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.migrations.results import read_results
 
+REPLICA_REQUESTS = 32
+"""A replica checks only the first requests."""
 FORMAT_VERSION = 3
 MAX_ROWS = 256
 MAX_BYTES = 64 * 2**20

@@ -38,6 +38,9 @@ from ensemble_runtime.config.transforms.spec import (
 )
 from ensemble_runtime.config.verification import Verification
 
+PRIVATE_VARIABLE = "ENSEMBLES_PRIVATE_SERVER"
+"""Set if the only client is the command that has started the runtime, which then gets the cause of each error."""
+
 IN_FLIGHT = 3
 """The batches in flight on a device that overlaps copies with compute: upload, compute and download."""
 

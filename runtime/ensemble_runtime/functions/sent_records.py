@@ -137,16 +137,18 @@ class SentRecord(RecordArguments):
             return InvalidItemError(f"the record lacks the key {key!r:.80}, which the functions need")
         required = [str(name) for name in layout.names if name not in layout.omitted]
         absent = [name for name in required if name not in self.values]
+        # Only a function's `ValueError` is meant for the client. The text of any other exception stays in the log.
+        detail = f": {error}" if isinstance(error, InvalidItemError) else ""
         if absent:
-            return InvalidItemError(f"the record lacks {format_names(absent)}: {error}")
+            return InvalidItemError(f"the record lacks {format_names(absent)}{detail}")
         for key, column in self.reader.columns.items():
             is_typed = key in self.values and column.name not in layout.untyped
             expected = _name_other_type(column, self.values[key], error) if is_typed else None
             if expected is not None:
-                return InvalidItemError(f"'{key}' is not {expected}, unlike in `data`: {error}")
+                return InvalidItemError(f"'{key}' is not {expected}, unlike in `data`{detail}")
         for leaf in layout.leaves:
             if leaf.dtype and not _fits_tensor(self.reader.specs[leaf.tensor], self.values.get(leaf.tensor)):
-                return InvalidItemError(f"'{leaf.tensor}' has another type or shape than in `data`: {error}")
+                return InvalidItemError(f"'{leaf.tensor}' has another type or shape than in `data`{detail}")
         return None
 
     def _find_missing_key(self, error: BaseException | None) -> str | None:

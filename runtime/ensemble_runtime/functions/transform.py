@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import zipfile
 from abc import abstractmethod
@@ -36,6 +37,7 @@ from ensemble_runtime.transforms.base import (
     take_row,
 )
 from ensemble_runtime.transforms.records import RecordTransform, RunContext
+from ensemble_runtime.util.variables import apply_variables
 
 _MAX_MESSAGE_CHARACTERS = 1000
 _AS_SAVED = nullcontext()
@@ -52,6 +54,7 @@ class SavedFunctions(Transform[FunctionsOptions]):
 
     def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:
         super().__init__(options, context)
+        apply_variables(options.variables, options.required_variables)
         with zipfile.ZipFile(context.files[FUNCTIONS_ROLE]) as archive:
             root = zipfile.Path(archive)
             self.layout = EnsembleLayout.model_validate_json(read_layout(root, context.files))
@@ -99,11 +102,16 @@ class SavedFunctions(Transform[FunctionsOptions]):
             status_error = read_raised_status(error)
             if status_error is not None:
                 raise status_error from error
-            if is_first and isinstance(error, ValueError):
+            if is_first and isinstance(error, ValueError) and not self._quotes_secret(error):
                 # A validation library names the fields in the later lines of its message.
                 message = " ".join(str(error).split())[:_MAX_MESSAGE_CHARACTERS]
                 raise _RejectedByFunctionError(f"function '{name}' raised {type(error).__name__}: {message}") from error
             raise TransformError(f"function '{name}' raised {summarize_error(error)}") from error
+
+    def _quotes_secret(self, error: ValueError) -> bool:
+        """A library's `ValueError` may quote the URL or the header with a key, and is then not for the client."""
+        secrets = filter(None, map(os.environ.get, self.options.required_variables))
+        return any(secret in str(error) for secret in secrets)
 
     def _make_argument(self, records: Sequence[RecordArguments], *, is_last: bool = False) -> Any:
         """Return the DataFrame of some records of one kind, or else the only record."""

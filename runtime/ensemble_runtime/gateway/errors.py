@@ -24,16 +24,24 @@ class RequestError(Exception):
         message: The problem, the expected value and the remedy, for the client.
         reason: The label under which the failure is counted.
         retry_after: The Retry-After value in seconds, if a retry can succeed.
+        cause: The message with its private parts, such as the text of an exception, for the server's log.
     """
 
     def __init__(
-        self, status: int, message: str, reason: FailureReason = FailureReason.INVALID, retry_after: float | None = None
+        self,
+        status: int,
+        message: str,
+        reason: FailureReason = FailureReason.INVALID,
+        retry_after: float | None = None,
+        *,
+        cause: str | None = None,
     ) -> None:
         super().__init__(message)
         self.status = status
         self.message = message
         self.reason = reason
         self.retry_after = retry_after
+        self.cause = cause
 
     def detach(self) -> RequestError:
         """Drop the traceback and return self. Its frames would keep the request body alive in a reference cycle."""

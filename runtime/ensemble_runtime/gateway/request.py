@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from enum import Enum, auto
@@ -13,6 +14,7 @@ from secrets import token_hex
 from time import perf_counter_ns
 from typing import TYPE_CHECKING, cast
 
+from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
 from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, Verdict
 from ensemble_runtime.gateway.auth import ApiClient
 from ensemble_runtime.gateway.body import INLINE_BYTES, BodyBuffer, BodyReader
@@ -20,7 +22,6 @@ from ensemble_runtime.gateway.errors import (
     FailureReason,
     RequestError,
     bad_request,
-    internal_error,
     too_many_requests,
     unavailable,
 )
@@ -43,6 +44,8 @@ _MIN_AGE_NS = 1_000_000
 """The resolution of the pipeline's deadlines. A shorter receive time is not deducted from them."""
 
 logger = logging.getLogger(__name__)
+
+_MAX_LOGGED_ID_LENGTH = 128
 
 
 class Phase(Enum):
@@ -637,7 +640,17 @@ class InferenceCall:
         assert self._done is not None
         self._service.record_failure(error, self._started)
         self._end(error.status)
-        self._done(error_response(error))
+        self._done(error_response(error if error.cause is None else self._log_cause(error)))
+
+    def _log_cause(self, error: RequestError) -> RequestError:
+        """Return the error for the client, who gets only an ID. An exception may quote a key, or another's data."""
+        assert error.cause is not None
+        if PRIVATE_VARIABLE in os.environ:
+            return RequestError(error.status, error.cause, error.reason)
+        given = (self._request and self._request.id) or self.request_id or self._get_header_id()
+        request_id = (given or token_hex(16))[:_MAX_LOGGED_ID_LENGTH]
+        logger.error("request %r has failed: %s", request_id, error.cause)
+        return RequestError(error.status, f"{error.message}; the server log has request ID {request_id}", error.reason)
 
     def _release_body(self) -> None:
         self._reader.close()
@@ -679,4 +692,4 @@ def _to_request_error(error: Exception, action: str) -> RequestError:
     if isinstance(error, RequestError):
         return error.detach()
     logger.error("cannot %s", action, exc_info=error)
-    return internal_error()
+    return RequestError(500, "internal error", FailureReason.INTERNAL, cause=f"cannot {action}")

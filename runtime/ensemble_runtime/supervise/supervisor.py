@@ -25,7 +25,12 @@ from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.transforms.functions import REPLICA_VARIABLE
-from ensemble_runtime.config.transforms.spec import format_file_key, list_transform_files, runs_records
+from ensemble_runtime.config.transforms.spec import (
+    find_functions_options,
+    format_file_key,
+    list_transform_files,
+    runs_records,
+)
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.devices.threads import limit_threads
@@ -76,6 +81,7 @@ from ensemble_runtime.supervise.transform_workers import (
 )
 from ensemble_runtime.supervise.updates import UpdateFile, Updater
 from ensemble_runtime.util.process import adopt_orphans
+from ensemble_runtime.util.variables import apply_variables
 from ensemble_runtime.versions.installed import REMEDY, REPORTED_VARIABLE
 from ensemble_runtime.workers.prediction_process import run_prediction
 from ensemble_runtime.workers.remote.process import run_remote
@@ -151,6 +157,8 @@ def run(
     updater = Updater(UpdateFile(updates, config), cache) if changes_in_place else None
     config = expand_config(config if updater is None else updater.config)
     check_rules(config)
+    if functions := find_functions_options(config):  # the processes of Python members inherit the variables
+        apply_variables(functions.variables, functions.required_variables)
     for peer in (*config.remotes, config.shard):
         if peer is not None:
             read_authorization(peer.token_file)  # fail at startup, rather than on first use

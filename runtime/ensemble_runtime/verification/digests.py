@@ -14,6 +14,8 @@ from ensemble_runtime.compare.member_digests import MemberDigests
 from ensemble_runtime.config.transforms.spec import Transformable, list_transform_files
 from ensemble_runtime.config.verification import dump_tensor_settings, hash_member
 
+_IGNORED_OPTIONS = {"required_variables"}
+
 
 def hash_members(ensemble: Transformable) -> dict[str, MemberDigests]:
     """Return the digests of the combined members of an ensemble whose files are pinned."""
@@ -40,7 +42,8 @@ def hash_transforms(ensemble: Transformable, file_digests: Mapping[str, str] | N
         files[key] = file_digests.get(key, source.sha256)
     options = []
     for transform in ensemble.transforms or ():
-        options.append([transform.type, transform.parse_options().model_dump(mode="json", exclude_defaults=True)])
+        values = transform.parse_options().model_dump(mode="json", exclude=_IGNORED_OPTIONS, exclude_defaults=True)
+        options.append([transform.type, values])
     inputs = list(map(dump_tensor_settings, ensemble.inputs))
     # A transform may merge its rows with the ensemble's rule.
     return _hash([options, files, inputs, _describe_combination(ensemble)])

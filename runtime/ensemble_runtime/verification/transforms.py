@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from ensemble_runtime.commands.replay import StepMismatch
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.requests import ClockUse, StoredRequest
-from ensemble_runtime.compare.samples import read_samples
+from ensemble_runtime.compare.samples import REPLICA_REQUESTS, read_samples
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
@@ -33,9 +33,6 @@ from ensemble_runtime.verification.known_outputs import KnownOutputs
 from ensemble_runtime.verification.replay import Replay
 
 logger = logging.getLogger(__name__)
-
-REPLICA_REQUESTS = 32
-"""A replica checks only the first requests."""
 
 _RUN_SECONDS = 30.0
 """No further request starts after this time."""

@@ -197,7 +197,10 @@ def test_nan_in_json_output_reports_the_row(served: Any, lane: str) -> None:
 def test_member_failure_names_the_member(served: Any, lane: str) -> None:
     served.pipeline.failing["b"] = "wrong shape"
     response = served.post_json(AS_JSON, lane)
-    assert (response.status, response.json) == (500, {"error": "members failed: b: wrong shape"})
+    assert response.status == 500
+    assert response.json["error"].startswith("members failed: b: wrong shape; the server log has request ID ")
+    served.pipeline.failing["b"] = "raised an error (a private text)"
+    assert "private" not in served.post_json(AS_JSON, lane).json["error"]
     served.pipeline.failing.clear()
     assert served.post_json(AS_JSON, lane).status == 200
 

@@ -305,7 +305,8 @@ def test_grpc_carries_files_and_padded_results(start_items: Start) -> None:
 def test_failed_item_is_named(photos: Any, file: bytes, status: int, reason: str) -> None:
     response = post_files(photos, [b"ok", b"ok", file])
     assert response.status == status
-    assert response.json["error"].startswith("item 2: ") and response.json["error"].endswith("the cause")
+    assert response.json["error"].startswith("item 2: ")
+    assert ("the cause" in response.json["error"]) == (status != 500)
     assert photos.get("/v2/ensemble/status").json["failed"] == {reason: 1}
 
 

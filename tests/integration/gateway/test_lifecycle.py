@@ -151,5 +151,5 @@ def test_internal_error_returns_500_without_details(served: Any, lane: str, monk
     monkeypatch.undo()
     assert served.post(body(), lane).status == 200
     monkeypatch.setattr(served.pipeline, "health", broken)
-    assert served.get("/v2/health/ready").json == response.json
+    assert served.get("/v2/health/ready").json == {"error": "internal error; see the server log"}
     assert np.array_equal(served.post(body(), lane).json["outputs"][0]["data"], [2, 3, 4, 5])

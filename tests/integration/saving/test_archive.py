@@ -28,6 +28,7 @@ from ensemble_runtime.functions.archive import read_archive
 from ensemble_runtime.functions.member import SavedCallable
 from ensemblectl.saving.checking import remedies
 from ensemblectl.saving.checking.check import VerificationError
+from ensemblectl.saving.errors import SaveError
 from support.saving import read_spec
 
 DATA = pd.DataFrame(np.random.default_rng(0).random((20, 2)), columns=["a", "b"])
@@ -119,8 +120,10 @@ for folder in {folders}:
 """
 
 
-def save(tmp_path, combine, *, verify=False):
-    return ensemblectl.save(tmp_path / "saved", {"m": MODEL}, combine, data=DATA, batched=True, verify=verify)
+def save(tmp_path, combine, *, verify=False, include=()):
+    return ensemblectl.save(
+        tmp_path / "saved", {"m": MODEL}, combine, data=DATA, batched=True, verify=verify, include=include
+    )
 
 
 def run_script(folder, text, **variables):
@@ -151,7 +154,7 @@ def test_environment_is_read_where_the_function_runs(tmp_path, monkeypatch):
 
     archive = tmp_path / "saved" / "functions.zip"
     assert b"not for the folder" not in archive.read_bytes()
-    assert [warning for warning in report.warnings if warning.startswith("SCALE:") and "placement.env" in warning]
+    assert read_spec(report.manifest)["transforms"][0]["options"]["variables"] == {"SCALE": "2"}
     monkeypatch.setenv("SCALE", "3")
     with zipfile.ZipFile(archive) as opened:
         _, objects = read_archive(zipfile.Path(opened), 1)
@@ -184,7 +187,7 @@ def test_two_versions_in_one_process_keep_their_own_classes_and_modules(tmp_path
         assert output.tolist() == [[11 * number] * 2]
 
 
-def test_captured_credentials_are_reported_by_name_only(tmp_path, monkeypatch):
+def test_captured_credentials_are_rejected_by_name_unless_they_are_included(tmp_path, monkeypatch):
     monkeypatch.setenv("TRACKER_TOKEN", "invented-1")
     header = "Token " + environ["TRACKER_TOKEN"]
     options = {"db": {"password": "invented-2"}, "pad_token": "<|endoftext|>", "sort_key": "customer_id"}
@@ -196,11 +199,14 @@ def test_captured_credentials_are_reported_by_name_only(tmp_path, monkeypatch):
     def combine(outputs, _, api_key="invented-4"):
         return outputs["m"] * Settings.scale * len([header, options, api_key, "postgres://me:invented-5@db"])
 
-    report = save(tmp_path, combine)
+    with pytest.raises(SaveError) as raised:
+        save(tmp_path, combine)
 
-    (warning,) = report.warnings
-    assert warning.partition(":")[0] == "`api_key`, `header`, `password`, `token`, a literal in `combine`"
-    assert "invented" not in str(report)
+    names = ["a literal in combine", "api_key", "header", "password", "token"]
+    assert str(raised.value).partition(":")[0] == ", ".join(names)
+    assert "invented" not in str(raised.value)
+    assert not (tmp_path / "saved").exists()
+    assert save(tmp_path, combine, include=names).manifest.exists()
 
 
 def test_files_are_reported_except_those_of_the_records(tmp_path):

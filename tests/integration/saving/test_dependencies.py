@@ -25,6 +25,7 @@ from ensemblectl.local.training.wheels import find_wheels
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.saving.checking import remedies
 from ensemblectl.saving.checking.check import ServerCheck
+from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.distributions import wheels
 from ensemblectl.saving.packing.distributions.installed import list_image_packages
 from support.saving import read_spec
@@ -152,6 +153,12 @@ def test_local_packages_install_without_an_index(tmp_path, install, monkeypatch)
         requires=requires,
         origin=FROM_WHEEL,
     )
+
+    deployment = project / "acme_editable" / "deploy.yaml"
+    deployment.write_text("password: invented-1")
+    with pytest.raises(SaveError, match=r"^acme_editable/deploy\.yaml, line 1: "):
+        save(tmp_path, "acme_top")
+    deployment.unlink()
 
     report = save(tmp_path, "acme_top")
 

@@ -131,7 +131,9 @@ def test_string_is_never_a_path_on_the_server(patients):
 def test_returned_file_has_a_limit(patients):
     response = post_record(patients[1], {"scans": [upload(b"x")], "mask": None, "copies": 13 * 2**20})
     assert response.status_code == 500
-    assert "MiB" in response.json()["error"]
+    log = (patients[0].root.parent / "patients-out/saved/ensemble.log").read_text()
+    request_id = response.json()["error"].split()[-1]
+    assert [line for line in log.splitlines() if request_id in line and "MiB" in line]
 
 
 def write_scans(folder):

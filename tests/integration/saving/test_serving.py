@@ -57,7 +57,8 @@ def test_exception_fails_only_its_request_and_the_log_has_the_traceback(tmp_path
 
     failed = responses.pop(9)
     assert failed.status_code == 500
-    assert "function 'look_up' raised KeyError" in failed.json()["error"]
+    assert "function 'look_up' raised KeyError" in log.read_text()
+    assert "KeyError" not in failed.text
     # One request's null must not turn the integers of the others into floats.
     counts = ["nan" if row == 5 else str(row) for row in range(16) if row != 9]
     assert [response.json()["predictions"][0]["count"] for response in responses] == counts

@@ -22,7 +22,7 @@ def invoke(url, records, **further):
 
 
 @pytest.fixture(scope="module")
-def url(tmp_path_factory):
+def manifest(tmp_path_factory):
     class Unavailable(Exception):  # noqa: N818
         status_code = 404
 
@@ -40,7 +40,12 @@ def url(tmp_path_factory):
                 return {"order": 0, "is_large": np.zeros(2**24, bool)}
         return {"order": record["order"], "is_large": float(record["amount"]) > (params or {}).get("limit", 1000)}
 
-    with serve(save(tmp_path_factory.mktemp("handler"), predict=decide)) as (url, _):
+    return save(tmp_path_factory.mktemp("handler"), predict=decide)
+
+
+@pytest.fixture(scope="module")
+def url(manifest):
+    with serve(manifest) as (url, _):
         yield url
 
 
@@ -73,10 +78,10 @@ def test_status_of_another_service_and_a_count_are_no_http_errors(url):
     assert predict_concurrently(url, [SAMPLE[0] | {"action": "count"}])[0]["is_large"] == ["label", 404]
 
 
-def test_result_beyond_the_limit_is_rejected(url):
+def test_result_beyond_the_limit_is_rejected(url, manifest):
     response = post_record(url, SAMPLE[0] | {"action": "flood"})
     assert response.status_code == 500
-    assert "16 MiB" in response.text
+    assert "16 MiB" in manifest.with_suffix(".log").read_text()
 
 
 def test_params_reach_each_record(url):

@@ -119,20 +119,20 @@ def test_strict_encoder_is_warmed_up_with_private_examples(tmp_path):
     np.testing.assert_allclose(ServedTable(spec).predict(table)["prediction"], model.predict(table))
 
 
-def test_example_request_has_typical_numbers(boosters):
+def test_typical_numbers_are_private_examples(boosters):
     (numbers,) = [spec for spec in read_manifest(boosters.manifest).ensemble.spec.inputs if "area" in spec.columns]
     area = float(numbers.examples[numbers.columns.index("area")])
 
     assert area == pytest.approx(HOUSES.area[:40].median(), rel=0.1)
-    assert f'"area": {area:g}' in json.dumps(read_json(f"{boosters.url}/openapi.json"))
+    assert f'"area": {area:g}' not in json.dumps(read_json(f"{boosters.url}/openapi.json"))
 
 
-@pytest.mark.parametrize(("column", "is_public"), [("area", False), ("rooms", True)])
-def test_strict_encoder_gets_only_numbers_that_it_knows(tmp_path, column, is_public):
+@pytest.mark.parametrize("column", ["area", "rooms"])
+def test_strict_encoder_gets_only_numbers_that_it_knows(tmp_path, column):
     table = HOUSES[[column]]
     _, spec = save(tmp_path, fit_pipeline(table, OneHotEncoder(), [column]), table)
 
-    assert spec.inputs[0].public_examples is is_public
+    assert spec.inputs[0].public_examples is False
     assert set(map(float, spec.inputs[0].examples)) <= set(table[column])
 
 

@@ -52,7 +52,8 @@ pytestmark = [
 
 
 @pytest.fixture
-def workspace(saved: Path, tmp_path: Path) -> Workspace:
+def workspace(saved: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Workspace:
+    monkeypatch.setenv("EXAMPLE_API_TOKEN", "fake-token-0000")  # `project-secrets` requires it
     folder = shutil.copytree(saved, tmp_path / saved.name)
     pin_plan(folder / "ensemble.yaml", batch_size=8)
     return Workspace(Path(sys.executable).with_name("ensemblectl"), folder)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from ensemble_runtime.config.base import ObjectName
 from ensemblectl.manifest_file import read_text
 from ensemblectl.messages import format_names, note, warn
 from ensemblectl.push.cluster_manifest import (
+    check_required_variables,
     format_documents,
     get_field,
     list_resources,
@@ -28,9 +30,10 @@ from ensemblectl.push.cluster_manifest import (
     set_secret,
 )
 from ensemblectl.push.destination import parse_destination, upload_bundles, warn_if_password_expires
-from ensemblectl.push.files import DATA_FIELDS, Bundle, collect_bundles, find_sources
+from ensemblectl.push.files import DATA_FIELDS, SAMPLES_FIELD, Bundle, collect_bundles, find_sources
 from ensemblectl.push.images.builder import parse_reference
 from ensemblectl.push.images.selection import ImageOptions, export_context, pin_environment
+from ensemblectl.push.samples import reduce_samples
 
 _MAX_ANNOTATION_BYTES = 2**18
 """Client-side `kubectl apply` copies an object into an annotation, which Kubernetes limits to this size."""
@@ -51,6 +54,8 @@ def push_ensemble(file: Path, destination: str, images: ImageOptions, *, secret:
     document = next(resource for resource in resources if resource["kind"] == "InferenceEnsemble")
 
     remove_local_settings(document)
+    if images.build_context is None:
+        check_required_variables(spec)
     if secret is not None:
         set_secret(document, spec, destination, secret)
     bundles = collect_bundles(spec)
@@ -68,7 +73,10 @@ def push_ensemble(file: Path, destination: str, images: ImageOptions, *, secret:
     if dry_run:
         return
 
-    uris = upload_bundles(bundles.values(), destination)
+    with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder:
+        if SAMPLES_FIELD in bundles:
+            bundles[SAMPLES_FIELD] = reduce_samples(spec, bundles[SAMPLES_FIELD], Path(folder))
+        uris = upload_bundles(bundles.values(), destination)
     for field, bundle in bundles.items():
         get_field(document, field).update(uri=uris[bundle], sha256=bundle.sha256)
     _print_advice(document, bundles, destination)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -39,6 +39,8 @@ class Arguments:
     """The results of a live `predict` with side effects, if it has already run."""
     recording: Recording | None = None
     """The calls of a project with side effects."""
+    included: Sequence[str] = ()
+    """See `Captures.included`."""
 
 
 def read_arguments(members: Any, last_function: Any, data: Any, *, predict: Any, batched: bool) -> Arguments:

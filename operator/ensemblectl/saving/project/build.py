@@ -59,11 +59,12 @@ def build_project(build: BuildRequest) -> SaveReport:
         ReproductionError: The copy does not give the results of the project itself, whatever its members are.
         EnsembleError: The folder cannot be written, or its server differs.
     """
+    os.environ.update(build.environment)
     environment = dict(os.environ)
     progress = Progress()
     progress.show("importing the stored copy", is_slow=True)
     try:
-        root = load_project(build.files)
+        root = load_project(build.files, build.variables.defaults)
     except Exception as error:  # the user's code may raise anything
         cause = str(error) if isinstance(error, EnsembleError) else summarize_error(error)
         raise ReproductionError(f"the stored copy cannot be imported: {cause}") from error
@@ -202,6 +203,7 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str]) -> 
         digests=build.digests,
         identities={name: model.identity for name, model in members.items()},
         modules=build.survey.modules,
+        variables=build.variables,
         results=[reference.results[row] for row in rows],
         varying=reference.varying,
         reason=_explain_no_members(request.members, has_models=bool(models)),
@@ -213,6 +215,7 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str]) -> 
         sample=arguments.sample.take(rows),
         ledger=build.survey.ledger,
         recording=copy.recording,
+        included=request.include,
     )
     try:
         report = save_arguments(

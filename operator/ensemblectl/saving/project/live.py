@@ -26,11 +26,13 @@ def find_pickling_obstacle(arguments: Arguments) -> str | None:
     """
     definition = arguments.definition
     assert definition.combine is not None
-    with collect_captures() as captures, silence_output():
+    with collect_captures(arguments.included) as captures, silence_output():
         try:
             program = ProgramCopy(definition.combine, definition.models, widens_halves=False)
         except Exception as error:  # loading runs the methods of the user's objects
             return str(error).removeprefix("function 'predict': ").partition("; ")[0]
+        if credentials := captures.list_credentials():
+            return f"its pickle would hold {format_names(credentials)}"
         try:
             with record_opened_files(captures.paths):
                 for row in range(min(_TRIED_RECORDS, len(arguments.sample.records))):

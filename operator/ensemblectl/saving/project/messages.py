@@ -11,6 +11,7 @@ from ensemble_runtime.functions.project.index import Entry
 from ensemblectl.saving.observing.predict.reference import Reference
 from ensemblectl.saving.project.files.access import Accesses
 from ensemblectl.saving.reading.records.file_records import FileArguments
+from ensemblectl.saving.reading.variables import Variables
 from ensemblectl.saving.running.ledger import RunLedger
 
 
@@ -74,5 +75,8 @@ class BuildRequest:
     digests: Mapping[str, str]
     originals: Sequence[Path]
     """See `ProjectFiles.originals`."""
+    variables: Variables
+    environment: Mapping[str, str]
+    """See `ProjectFiles.environment`."""
     obstacle: str | None = None
     """Set if no model is to become a member."""

@@ -48,7 +48,10 @@ def save_project(request: Request, survey: Survey) -> SaveReport:
     survey.ledger.check_explanations(explain=request.explain)
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as staging:
         files = store_project(request, survey, Path(staging, "project.zip"), _count_large_files(request.destination))
-        build = BuildRequest(request, survey, files.stored.files, files.stored.digests, files.originals)
+        stored = files.stored
+        build = BuildRequest(
+            request, survey, stored.files, stored.digests, files.originals, files.variables, files.environment
+        )
         try:
             report = _build(build)
         except EnsembleError as error:

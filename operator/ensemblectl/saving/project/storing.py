@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,10 +14,12 @@ from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.files import summary
 from ensemblectl.saving.project.files.archive import ArchiveWriter, StoredProject
 from ensemblectl.saving.project.files.elsewhere import Elsewhere, find_elsewhere, list_named_repositories
-from ensemblectl.saving.project.files.environment import list_secrets, select_variables
+from ensemblectl.saving.project.files.environment import select_locations, select_variables
+from ensemblectl.saving.project.files.secret_files import remove_secret_files
 from ensemblectl.saving.project.files.selection import Patterns, Usage, select_files
-from ensemblectl.saving.project.files.texts import read_text, redact_texts
+from ensemblectl.saving.project.files.texts import Mentions, read_text
 from ensemblectl.saving.project.messages import Request, Survey
+from ensemblectl.saving.reading.variables import Variables
 
 
 @dataclass(frozen=True)
@@ -29,13 +31,16 @@ class ProjectFiles:
     """The folders and single files that the copy replaces, and that the check must therefore lack."""
     lines: Sequence[str]
     warnings: Sequence[str]
+    variables: Variables
+    environment: Mapping[str, str]
+    """What the checks need beside the environment of `save`, including the secrets of a `.env` file."""
 
 
 def store_project(request: Request, survey: Survey, archive: Path, earlier_large_files: int | None) -> ProjectFiles:
     """Write the archive of a project.
 
     Raises:
-        SaveError: It has too many files.
+        SaveError: It has too many files, or needs one with a secret.
     """
     root = request.root
     accesses = survey.accesses
@@ -43,37 +48,46 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
     read = {*accesses.list_inputs(), *survey.sources}.difference(request.sent_files)
     elsewhere = find_elsewhere(root, accesses, survey.packages, request.sent_files, survey.started_ns)
     own_files = [path for path in read if root in path.parents]
-    sources = list(filter(None, map(read_text, own_files)))
-    elsewhere.whole_folders.update(list_named_repositories(sources))
-    usage = Usage(read, set(map(Path, accesses.written)), {*request.sent_files, *request.data_files})
+    mentions = Mentions()
+    mentions.add_files({*own_files, *survey.sources})
+    elsewhere.whole_folders.update(list_named_repositories(mentions.literals))
+    usage = Usage(read, set(map(Path, accesses.written)), {*request.sent_files, *request.data_files}, mentions)
     selection = select_files(patterns, elsewhere, usage, request.destination.resolve())
-    texts = redact_texts(selection, patterns, usage, list_secrets(os.environ))
+    dotenv = remove_secret_files(selection, patterns, usage)
 
     outside = _list_outermost(path for path in (*selection.listings, *selection.stored) if root not in path.parents)
     outside = [path for path in outside if path != root]
     output_folders = {path for path in elsewhere.written_folders if not selection.listings[path]}
     stored_outside = sorted(set(outside) - output_folders)
-    variables = select_variables(
-        os.environ, accesses.variables, [root, *stored_outside, *elsewhere.whole_folders], Path.home()
-    )
+    roots = [root, *stored_outside, *elsewhere.whole_folders]
+    environment = {**os.environ, **dotenv}
+    locations = select_locations(environment, roots, Path.home())
+    others = {name: value for name, value in environment.items() if locations.get(name) is None}
+    variables = select_variables(others, {*accesses.variables, *mentions.list_variables(others), *dotenv}, roots)
     index = ProjectIndex(
         entry=survey.entry,
         files=(),
         relocated=_list_relocated([root, *outside], accesses.named, elsewhere),
-        locations=variables.locations,
-        variables=variables.defaults,
+        locations=locations,
         rewrites_files=bool(survey.rewritten),
     )
-    writer = ArchiveWriter(selection, texts.contents | dict(_list_metadata(survey)), earlier_large_files)
+    contents = dict([*_list_texts(selection.stored), *_list_metadata(survey)])
+    writer = ArchiveWriter(selection, contents, earlier_large_files)
     stored = writer.write(index, archive, Progress())
     lines = summary.describe_selection(selection, root, stored_outside)
-    warnings = list(summary.list_warnings(selection, root, texts.redacted, variables))
+    warnings = [f"the pattern '{pattern}' matches no file of the project" for pattern in selection.unmatched]
     if survey.rewritten:
         warnings.append(
             f"{format_names(Path(path).name for path in survey.rewritten)}: each record writes this file, so a replica "
             "runs one record at a time; use `tempfile` for a name of its own"
         )
-    return ProjectFiles(stored, [root, *stored_outside], lines, warnings)
+    return ProjectFiles(stored, [root, *stored_outside], lines, warnings, variables, {**dotenv, **variables.defaults})
+
+
+def _list_texts(paths: Collection[Path]) -> Iterator[tuple[Path, bytes]]:
+    for path in paths:
+        if (text := read_text(path)) is not None:
+            yield path, text.encode(errors="surrogateescape")
 
 
 def _list_outermost(paths: Iterator[Path]) -> list[Path]:

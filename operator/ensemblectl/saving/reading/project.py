@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ensemble_runtime.functions.layout import ModelIdentity
 from ensemblectl.saving.reading.records.plain_results import Result, VaryingKeys
+from ensemblectl.saving.reading.variables import Variables
 
 
 @dataclass(frozen=True)
@@ -21,6 +22,7 @@ class ImportedProject:
     identities: Mapping[str, ModelIdentity]
     modules: Collection[str]
     """The installed modules that it names."""
+    variables: Variables
     results: Sequence[Result]
     """The reference for each record of the sample."""
     varying: VaryingKeys

@@ -6,7 +6,6 @@ import json
 import mimetypes
 import os
 import re
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePath
@@ -16,7 +15,6 @@ import numpy as np
 import pandas
 
 from ensemble_runtime.config import ColumnType, Datatype
-from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.functions.layout import Form, Leaf, Record
 from ensemble_runtime.functions.result_values import to_tensor
@@ -52,10 +50,6 @@ _MAX_JSON_BYTES = 2**22
 _MAX_UNUSUAL_ROWS = 48
 _LONG_VALUE = 64
 """Shorter texts and tensors are far below every limit."""
-
-_MIN_CATEGORY_COUNT = 3
-"""A text that fewer records share may identify a person."""
-_MAX_CATEGORY_CHARACTERS = 64
 
 
 @dataclass(frozen=True)
@@ -340,20 +334,6 @@ def _allow_fractions(column: Column, samples: Sequence[Sample]) -> Column:
     values = [record[column.name] for sample in samples for record in sample.records]
     has_fractions = any(isinstance(value, float) and value % 1 > 0 for value in values)
     return column.model_copy(update={"type": ColumnType.FLOAT}) if has_fractions else column
-
-
-def add_category_examples(spec: ItemSpec, samples: Sequence[Sample]) -> ItemSpec:
-    """Give each Text column its commonest category as an example, since a fitted encoder rejects a synthetic text."""
-    if spec.is_json or ColumnType.TEXT not in (spec.column_types or ()):
-        return spec
-    records = [{str(name): value for name, value in record.items()} for sample in samples for record in sample.records]
-    examples = []
-    for name in spec.columns or ():
-        texts = Counter(record[name] for record in records if isinstance(record[name], str))
-        text, count = next(iter(texts.most_common(1)), ("", 0))
-        is_category = count >= _MIN_CATEGORY_COUNT and len(text) <= _MAX_CATEGORY_CHARACTERS
-        examples.append(str(text) if is_category else DEFAULT_EXAMPLES[ColumnType.TEXT][0])
-    return spec.model_copy(update={"examples": tuple(examples), "public_examples": True})
 
 
 def encode_sample(layout: Record, sample: Sample) -> dict[str, Array]:

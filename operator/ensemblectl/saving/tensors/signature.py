@@ -12,7 +12,7 @@ from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout, MemberLayout, Record, Value
 from ensemble_runtime.transforms.base import Tensors, take_row
 from ensemblectl.authoring.typical_values import add_typical_numbers
-from ensemblectl.saving.reading.sample import add_category_examples, declare_record
+from ensemblectl.saving.reading.sample import declare_record
 from ensemblectl.saving.running.plain import PlainEnsemble, Run
 from ensemblectl.saving.tensors.arguments import (
     choose_length_limit,
@@ -147,11 +147,11 @@ def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probe
 
 
 def _declare_items(record: Record, runs: Sequence[Run], probes: Probes) -> list[ItemSpec]:
-    # Probes are copies of one record, whose texts would then seem to be common.
+    # Probes are copies of one record, whose numbers would then seem to be typical.
     probe_ids = set(map(id, (*probes.missing, *probes.resized)))
     # With `predict`, a record may have several runs.
     unchanged = list({id(run.sample): run.sample for run in runs if id(run) not in probe_ids}.values())
-    specs = [add_category_examples(spec, unchanged) for spec in declare_record(record, [run.sample for run in runs])]
+    specs = list(declare_record(record, [run.sample for run in runs]))
     specs[0] = specs[0].model_copy(update={"json_only_keys": record.other_keys or None})
     records = [values for sample in unchanged for values in sample.records]
     return [add_typical_numbers(spec, records) for spec in specs]

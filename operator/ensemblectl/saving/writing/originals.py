@@ -45,11 +45,11 @@ def write_originals(
     for model, member in zip(definition.models, members, strict=True):
         digests[model.name] = {member["name"]: member["model"]["sha256"]}
     try:
-        with collect_captures() as captures:
+        with collect_captures(get_captures().included) as captures:
             _write_originals(folder, definition.models, digests)
     except SaveError as error:
         (folder / ORIGINALS).unlink()
         warnings.append(f"a record whose rows do not fit the members' inputs will fail; the cause: {error}")
         return None
-    warnings += [warning for warning in captures.list_warnings() if warning not in get_captures().list_warnings()]
+    captures.check_credentials()
     return describe_file(folder / ORIGINALS, folder)

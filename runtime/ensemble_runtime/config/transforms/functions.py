@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from pydantic import Field
+from typing import Annotated
+
+from pydantic import Field, StringConstraints
 
 from ensemble_runtime.config.base import Schema, optional
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
@@ -17,6 +19,8 @@ REPLICA_VARIABLE = "ENSEMBLES_REPLICA_TOKEN"
 """The environment variable by which the processes of a replica find their one copy of a project."""
 LIST_KEY = "input"
 """The key of each record that is a bare list."""
+
+_VariableName = Annotated[str, StringConstraints(pattern=r"^[^=\x00]+$", max_length=256)]
 
 
 class GpuNeeds(Schema):
@@ -56,6 +60,12 @@ class FunctionsOptions(TransformOptions):
     )
     stateful: bool = Field(
         False, description="The functions keep state between records, so `serving.transformWorkers` defaults to 1."
+    )
+    variables: dict[_VariableName, str] = Field(
+        {}, max_length=256, description="Defaults of environment variables. The server's own environment wins."
+    )
+    required_variables: tuple[_VariableName, ...] = Field(
+        (), max_length=256, description="Environment variables without which a replica does not start."
     )
     gpu: GpuNeeds | None = optional("The workers of `predict` run on GPUs, with all its models.")
     varying_results: tuple[tuple[str, ...], ...] = Field(

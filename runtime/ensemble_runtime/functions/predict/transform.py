@@ -91,7 +91,7 @@ class PredictFunction(SavedRecordFunctions):
         for call in self.layout.predict.calls:
             methods.setdefault(call.model, set()).add(call.method)
         with apply_placement(self._objects[PLACEMENT_KEY]):
-            root = load_project(self.context.files)
+            root = load_project(self.context.files, self.options.variables)
         if has_params(unwrap_function(get_project_function())):
             self._functions_with_params.add(_NAME)
         recognizer = Recognizer(identities, methods, str(root), self._router)

@@ -74,8 +74,6 @@ class ProjectIndex(_Stored):
     """The paths that texts and variables may name."""
     locations: dict[str, AbsolutePath | None] = {}
     """The environment variables that locate stored files. None means unset."""
-    variables: dict[str, str] = {}
-    """The defaults of other environment variables."""
     rewrites_files: bool = False
     """See `WriteLock`, whose lock each call then holds."""
 

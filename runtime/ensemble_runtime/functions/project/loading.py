@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import os
 import secrets
 import site
@@ -14,6 +15,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 from ensemble_runtime.config.transforms.functions import PROJECT_ROLE, REPLICA_VARIABLE
 from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
@@ -25,13 +27,20 @@ from ensemble_runtime.functions.project.listing_order import ListingOrder
 from ensemble_runtime.functions.project.private_copy import locate, write_copy
 from ensemble_runtime.functions.project.scratch import share_folder
 from ensemble_runtime.functions.project.write_lock import WriteLock
+from ensemble_runtime.migrations.projects import list_rewritten_files, split_variables
+from ensemble_runtime.util.variables import apply_variables
+
+logger = logging.getLogger(__name__)
 
 _roots: dict[str, Path] = {}
 """The private copy of this process's project, by the digest of its index."""
 
 
-def load_project(files: Mapping[str, Path]) -> Path:
+def load_project(files: Mapping[str, Path], variables: Collection[str]) -> Path:
     """Import the project among a transform's files, unless this process has, and return the root of its copy.
+
+    Args:
+        variables: The names of the environment variables that may hold the path of a stored file.
 
     Raises:
         EnsembleError: The copy cannot be written. The import itself may raise anything.
@@ -45,10 +54,14 @@ def load_project(files: Mapping[str, Path]) -> Path:
             return _roots[digest]
         if _roots:
             raise ModelInvalidError("this process has imported another project; run one version at a time")
-        index = _parse_index(text)
+        document = _parse_index(text)
+        _warn_about_rewritten_files(list_rewritten_files(document, archive))
+        old_defaults, old_required = split_variables(document)
+        apply_variables(old_defaults, old_required)
+        index = ProjectIndex.model_validate(document)
         root = _provide_copy(digest, index, archive, files)
 
-    _set_environment(index, root)
+    _set_environment(index, root, {*variables, *old_defaults})
     ListingOrder({str(locate(root, folder)): names for folder, names in index.listings.items()}).install()
     try:
         import_entry(index.entry, str(root), _make_guard(index, root))
@@ -79,11 +92,20 @@ def _make_guard(index: ProjectIndex, root: Path) -> Guard:
     return guard
 
 
-def _parse_index(text: bytes) -> ProjectIndex:
-    version = json.loads(text).get("version", FORMAT_VERSION)
+def _parse_index(text: bytes) -> dict[str, Any]:
+    document: dict[str, Any] = json.loads(text)
+    version = document.get("version", FORMAT_VERSION)
     if version > FORMAT_VERSION:
         raise ModelInvalidError(f"got a project of format {version}, expected at most {FORMAT_VERSION}; upgrade")
-    return ProjectIndex.model_validate_json(text)
+    return document
+
+
+def _warn_about_rewritten_files(paths: Collection[str]) -> None:
+    if paths:
+        logger.warning(
+            "%s: an earlier `save` has replaced values in this file, so results may be wrong; save the project again",
+            ", ".join(paths),
+        )
 
 
 def _provide_copy(digest: str, index: ProjectIndex, archive: zipfile.ZipFile, files: Mapping[str, Path]) -> Path:
@@ -95,7 +117,7 @@ def _provide_copy(digest: str, index: ProjectIndex, archive: zipfile.ZipFile, fi
         raise ModelUnavailableError(f"the project cannot be copied: {error}; {remedy}") from error
 
 
-def _set_environment(index: ProjectIndex, root: Path) -> None:
+def _set_environment(index: ProjectIndex, root: Path, variables: Collection[str]) -> None:
     os.environ.setdefault("PYTHONUSERBASE", site.getuserbase())  # a child process must find the same packages
     os.environ.setdefault("TORCH_COMPILE_DISABLE", "1")  # an image has no compiler
     for name, path in index.locations.items():
@@ -103,6 +125,5 @@ def _set_environment(index: ProjectIndex, root: Path) -> None:
             os.environ.pop(name, None)
         else:
             os.environ[name] = str(locate(root, path))
-    for name, default in index.variables.items():
-        value = os.environb.get(name.encode(), default.encode())
-        os.environb[name.encode()] = relocate_paths(value, index.relocated, str(root))
+    for key in map(os.fsencode, variables):
+        os.environb[key] = relocate_paths(os.environb[key], index.relocated, str(root))

@@ -128,9 +128,9 @@ class Explainer:
             (prediction,) = await runner.predict(record, output, is_shared=self._is_shared(request))
         except RowsFailedError as failure:
             error = outcome_error(failure.outcome)
-            raise RequestError(
-                error.status, f"record {row}: {error.message}", error.reason, error.retry_after
-            ) from None
+            message = f"record {row}: {error.message}"
+            cause = error.cause and f"record {row}: {error.cause}"
+            raise RequestError(error.status, message, error.reason, error.retry_after, cause=cause) from None
         element = int(prediction.argmax()) if output.element is None else output.element
 
         walks = Walks(self._background, record)
@@ -165,7 +165,7 @@ def _hide_cause(outcome: Outcome, row: int) -> RequestError:
     error = outcome_error(outcome)
     if outcome.verdict in (Verdict.INTERRUPTED, Verdict.TIMED_OUT) and not outcome.missing:
         return error
-    logger.warning("cannot explain a record: %s", error.message)
+    logger.warning("cannot explain a record: %s", error.cause or error.message)
     message = f"record {row}: the ensemble failed on a mix of its values and the background's; see the server log"
     return RequestError(error.status, message, error.reason)
 

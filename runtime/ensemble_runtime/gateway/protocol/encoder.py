@@ -30,7 +30,7 @@ from ensemble_runtime.gateway.response import (
     json_response,
     serialize_headers,
 )
-from ensemble_runtime.shm.codes import BAD_VALUE, REASONS
+from ensemble_runtime.shm.codes import BAD_VALUE, DIED, RAISED, REASONS
 from ensemble_runtime.shm.unknown_categories import UnknownRows
 from ensemble_runtime.tables.unknown_categories import RESPONSE_PARAMETER
 from ensemble_runtime.util.wire_elements import (
@@ -283,7 +283,8 @@ class ResponseEncoder:
         """Reject a combined output whose rule is undefined for the members' values."""
         if choice.name in self._non_negative and np.isnan(values).any():
             problem = "GeometricMean requires non-negative values, but a member returned a negative one"
-            raise RequestError(500, f"output '{choice.name}': {problem}", FailureReason.MEMBER_FAILED)
+            message = f"output '{choice.name}': {problem}"
+            raise RequestError(500, message, FailureReason.MEMBER_FAILED, cause=message)
 
     def _region_entry(
         self, choice: RequestedOutput, region: RegionSlice, array: NDArray[Any], size: int
@@ -385,17 +386,30 @@ def outcome_error(outcome: Outcome) -> RequestError:
     if outcome.verdict in _ITEM_STATUSES:
         return RequestError(_ITEM_STATUSES[outcome.verdict], item + outcome.message)
     if outcome.verdict is Verdict.TRANSFORM_FAILED:
-        return RequestError(500, f"{item}a transform failed: {outcome.message}", FailureReason.INTERNAL)
+        message = f"{item}a transform failed"
+        return RequestError(500, message, FailureReason.INTERNAL, cause=f"{message}: {outcome.message}")
     members = _describe_missing(outcome)
     if outcome.verdict is Verdict.TIMED_OUT and members:
         return RequestError(504, f"timed out; missing members: {members}", FailureReason.TIMED_OUT)
     if outcome.verdict is Verdict.TIMED_OUT:
         cause = outcome.message or "the transforms did not finish"
         return RequestError(504, f"timed out; {cause}", FailureReason.TIMED_OUT)
+    return _describe_member_failure(outcome)
+
+
+def _describe_member_failure(outcome: Outcome) -> RequestError:
+    message = f"members failed: {_describe_missing(outcome)}"
     # A 400 counts as a member's failure too, so that the alerts notice a model that rejects every request.
-    is_bad_value = any(reason.startswith(REASONS[BAD_VALUE]) for reason in outcome.missing.values())
-    return RequestError(400 if is_bad_value else 500, f"members failed: {members}", FailureReason.MEMBER_FAILED)
+    if any(reason.startswith(REASONS[BAD_VALUE]) for reason in outcome.missing.values()):
+        return RequestError(400, message, FailureReason.MEMBER_FAILED)
+    reasons = "; ".join(f"{member}: {reason}" for member, reason in outcome.missing.items())
+    return RequestError(500, message, FailureReason.MEMBER_FAILED, cause=f"members failed: {reasons}")
 
 
 def _describe_missing(outcome: Outcome) -> str:
-    return "; ".join(f"{member}: {reason}" for member, reason in outcome.missing.items())
+    """Name the members and their reasons for a client, without the text of an exception that is not about its input."""
+    descriptions = []
+    for member, reason in outcome.missing.items():
+        is_private = reason.startswith((f"{REASONS[RAISED]} (", f"{REASONS[DIED]} ("))
+        descriptions.append(f"{member}: {reason.partition(' (')[0] if is_private else reason}")
+    return "; ".join(descriptions)

@@ -102,7 +102,7 @@ def test_project_that_cannot_run_names_the_cause_and_writes_nothing(tmp_path, so
     assert not (tmp_path / "saved").exists()
 
 
-def test_result_that_depends_on_a_secret_stops_save_although_it_is_named_like_a_duration(tmp_path):
+def test_file_with_a_secret_that_the_code_needs_stops_save(tmp_path):
     source = """
         import dotenv
 
@@ -110,7 +110,7 @@ def test_result_that_depends_on_a_secret_stops_save_although_it_is_named_like_a_
             return {"delivery_time": 1.5 * len(dotenv.dotenv_values(".env")["API_KEY"]), "unit": "min"}
         """
     Project(tmp_path / "project").write({"infer.py": source, ".env": "API_KEY=abc"})
-    with pytest.raises(SaveError, match=r"(?s)another result.*--include \.env"):
+    with pytest.raises(SaveError, match=r"\.env, line 1: .*--include \.env"):
         ensemblectl.save(tmp_path / "saved", predict="infer:predict", data=RECORDS[:2], project=tmp_path / "project")
 
 

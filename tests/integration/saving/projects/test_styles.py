@@ -53,7 +53,8 @@ def tariffs(tmp_path):
         {
             "../common/units/__init__.py": "from .scale import PER_TONNE",
             "../common/units/scale.py": "PER_TONNE = 1000",
-            "settings.toml": f'store = "{work}/model store"\npassword = "{SECRET}-2"\n',
+            "settings.toml": f'store = "{work}/model store"\n',
+            "deploy.toml": f'password = "{SECRET}-2"\n',
             "src/tariffs/__init__.py": "",
             "src/tariffs/api.py": """
                 import os, time, tomllib, uuid
@@ -104,7 +105,7 @@ def tariffs(tmp_path):
     return project
 
 
-def test_files_from_elsewhere_come_along_and_a_file_that_is_left_out_is_an_error(tariffs, tmp_path):
+def test_files_from_elsewhere_come_along_and_a_file_that_is_left_out_is_an_error(tariffs, tmp_path, monkeypatch):
     records = [{"port": port, "kg": 2500.0} for port in ("aarhus", "bergen", "dover")]
     expected = tariffs.predict(records, "src.tariffs.api")
     folder = tmp_path / "saved"
@@ -116,6 +117,9 @@ def test_files_from_elsewhere_come_along_and_a_file_that_is_left_out_is_an_error
     assert "meta.id, meta.seconds: this part of the result changes with each call" in report
     assert "speedup over the own method" in report
     assert SECRET.encode() not in read_everything(folder)
+    options = read_spec(folder / "ensemble.yaml")["transforms"][0]["options"]
+    assert (options["variables"], options["requiredVariables"]) == ({"MARGIN": "1.25"}, ["BILLING_TOKEN"])
+    monkeypatch.setenv("BILLING_TOKEN", SECRET)
     with serve(folder / "ensemble.yaml") as (url, _):
         served = predict_concurrently(url, records)
         failed = post_record(url, {"port": "cadiz", "kg": 1.0})
@@ -126,7 +130,7 @@ def test_files_from_elsewhere_come_along_and_a_file_that_is_left_out_is_an_error
     for result, own in zip(served, expected, strict=True):
         assert (result["price"], result["ports"]) == (allow_rounding(own["price"]), own["ports"])
     assert failed.status_code == 500
-    assert "--include surcharges/cadiz.txt" in failed.text
+    assert "--include surcharges/cadiz.txt" in (folder / "ensemble.log").read_text()
 
 
 @pytest.mark.slow

@@ -9,42 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_runtime.functions.project.index import INDEX_ENTRY, Entry, ProjectIndex, relocate_paths
+from ensemble_runtime.functions.project.index import Entry, relocate_paths
 from ensemble_runtime.functions.project.private_copy import locate, write_copy
-from ensemblectl.saving.observing.predict.reference import Reference
-from ensemblectl.saving.project.files.access import Accesses
-from ensemblectl.saving.project.messages import Request, Survey
-from ensemblectl.saving.project.storing import store_project
-from ensemblectl.saving.reading.records.file_records import FileArguments
+from support.stored_projects import list_stored, store, write
 
 MIB = 2**20
-
-
-def write(root, files):
-    for name, content in files.items():
-        path = root / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        if isinstance(content, int):
-            with path.open("wb") as file:
-                file.write(name.encode())
-                file.truncate(content)
-        else:
-            path.write_text(content)
-
-
-def store(root, *, earlier=None, include=(), exclude=(), **used):
-    """Return the index and the files of a project whose sample has used these relative paths."""
-    accesses = Accesses(**{kind: {os.path.normpath(root / name) for name in names} for kind, names in used.items()})
-    entry = Entry(module="infer", attribute="predict", working_folder=str(root), import_paths=(str(root),))
-    request = Request(root / "out", root, entry, [], include=include, exclude=exclude)
-    survey = Survey(entry, Reference([]), FileArguments(), accesses, [], [], frozenset(), 2**63)
-    files = store_project(request, survey, root.parent / "stored.zip", earlier)
-    with zipfile.ZipFile(files.stored.files["project"]) as archive:
-        return ProjectIndex.model_validate_json(archive.read(INDEX_ENTRY)), files
-
-
-def list_stored(index, root):
-    return {os.path.relpath(file.path, root) for file in index.files}
 
 
 def restore(index, files, folder):
@@ -59,8 +28,7 @@ def root(tmp_path):
 
 
 KEPT = {
-    ".gitignore": "*.pt",
-    "infer.py": "",
+    "infer.py": "import env.settings\nFOLDERS = ['tokenizer', 'logs/run1']",
     "weights/coast.pt": 9 * MIB,
     "data/models/coast.pkl": 9 * MIB,
     "data/labels.csv": "a,b",
@@ -68,7 +36,9 @@ KEPT = {
     "logs/run1/hparams.yaml": "depth: 3",
     "tokenizer/added_tokens.json": "{}",
     "tokenizer/id2token.json": "{}",
-    "env/settings.py": "",
+    "env/settings.py": "def load():\n    import rare",
+    "rare.py": "RATES = 'rates.toml'",
+    "rates.toml": "",
 }
 LEFT_OUT = {
     ".git/HEAD": "",
@@ -85,12 +55,15 @@ LEFT_OUT = {
     "data/train.csv": 9 * MIB,
     "data/x_train.npy": 9 * MIB,
     "explore.ipynb": "{}",
+    "train.py": "EXPORT = 'customers.csv'",
+    "customers.csv": "",
+    "deploy/values.yaml": "",
 }
 
 
-def test_whole_folder_is_stored_except_for_what_no_server_needs(root):
-    write(root, KEPT | LEFT_OUT)
-    index, files = store(root, read=["data/labels.csv"])
+def test_folder_is_stored_except_for_what_no_server_needs(root):
+    write(root, KEPT | LEFT_OUT | {".gitignore": "*.pt"})
+    index, files = store(root, read=["infer.py", "data/labels.csv"])
     assert list_stored(index, root) == set(KEPT)
     for name in (".git/", "py311/", "train.log", ".env", "data/train.csv", "last-week/"):
         assert name in "\n".join(files.lines)
@@ -104,8 +77,9 @@ def test_opened_file_and_its_peers_are_no_data_set(root):
 
 def test_many_small_photos_are_a_data_set_whose_folders_stay(root):
     write(root, {f"photos/{row % 3}/{row}.jpg": 2**17 for row in range(150)} | {"assets/logo.jpg": 9})
-    index, _ = store(root)
-    assert list_stored(index, root) == {"assets/logo.jpg"}
+    write(root, {"infer.py": "SUFFIX = '.jpg'"})
+    index, _ = store(root, read=["infer.py"])
+    assert list_stored(index, root) == {"infer.py", "assets/logo.jpg"}
     assert sorted(index.listings[str(root / "photos")]) == ["0", "1", "2"]
 
 
@@ -135,7 +109,12 @@ def test_links_are_followed_and_loops_are_not(root, tmp_path):
 def test_named_folder_from_elsewhere_comes_along_but_not_the_one_above_the_project(root, tmp_path):
     write(tmp_path, {"store/north/m.txt": "n", "store/coast/m.txt": "c", "other/a.txt": "", "single.bin": 9})
     write(root, {"config.yaml": f"models: {tmp_path}/store\nother: {tmp_path}-old\n"})
-    index, files = store(root, passed=["../store/north/m.txt", "../single.bin"], named=["../store", "..", "../other"])
+    index, files = store(
+        root,
+        read=["config.yaml"],
+        passed=["../store/north/m.txt", "../single.bin"],
+        named=["../store", "..", "../other"],
+    )
     assert list_stored(index, root) == {"config.yaml", "../store/north/m.txt", "../store/coast/m.txt", "../single.bin"}
 
     restore(index, files, tmp_path / "copy")
@@ -143,6 +122,18 @@ def test_named_folder_from_elsewhere_comes_along_but_not_the_one_above_the_proje
     assert Path(models, "coast/m.txt").read_text() == "c"
     assert Path(models).is_relative_to(tmp_path / "copy")
     assert other == f"{tmp_path}-old"
+
+
+def test_shared_cache_gives_only_the_models_that_the_code_names(root, tmp_path, monkeypatch):
+    monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "hub"))
+    for name in ("models--acme--small-v2", "models--acme--small", "datasets--acme--customers"):
+        write(tmp_path / "hub" / name, {"refs/main": "abc", "snapshots/abc/model.safetensors": 9})
+    write(root, {"infer.py": "LATER = 'acme/small-v2'", "../hub/version.txt": "1"})
+    index, _ = store(root, read=["infer.py", "../hub/version.txt"], listed=["../hub"])
+    assert {Path(name).parts[2] for name in list_stored(index, root) - {"infer.py"}} == {
+        "version.txt",
+        "models--acme--small-v2",
+    }
 
 
 def test_file_near_the_limit_does_not_change_the_number_of_large_files(root):

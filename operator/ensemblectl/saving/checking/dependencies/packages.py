@@ -59,7 +59,7 @@ def provide_packages(draft: Path, spec: dict[str, Any], captures: Captures, *, r
     added = (*installation.pin(needed - named), *installation.pin(required - named))
     for source in _list_code_sources(spec):
         source["trainedWith"] = list(limit_pins((*source.get("trainedWith", ()), *added)))
-    return warnings + _write_wheels(installation, needed, draft / PACKAGES)
+    return warnings + _write_wheels(installation, needed, draft / PACKAGES, captures)
 
 
 def _search(draft: Path, installation: Installation, modules: set[str], present: set[str]) -> Outcome:
@@ -95,13 +95,15 @@ def _list_code_sources(spec: dict[str, Any]) -> list[dict[str, Any]]:
     return [source for source in sources if source.get("allowPickle")]
 
 
-def _write_wheels(installation: Installation, needed: set[str], folder: Path) -> list[str]:
+def _write_wheels(installation: Installation, needed: set[str], folder: Path, captures: Captures) -> list[str]:
     stored = []
     replaced = []
     for name in sorted(installation.add_requirements(needed)):
         package = installation.packages[name]
         if package.is_local:
-            write_wheel(package, installation.packages, folder)
+            wheel = write_wheel(package, installation.packages, folder)
+            if package.project is not None:  # unlike a release, a working copy may hold anything
+                captures.check_wheel(wheel)
             stored.append(name)
         elif not package.is_from_index:
             replaced.append(name)

@@ -3,5 +3,5 @@
 - `canonical` writes equal objects as equal bytes, in any process, so that an unchanged member keeps its digest.
   `network_files` does the same for exports.
 - `reducers` handles the objects that cloudpickle would store wrongly.
-- `credentials` and `outside` find what `findings` reports. No message ever has the value of a variable.
+- `credentials`, `variables` and `outside` find what `findings` reports. No message ever has the value of a variable.
 """

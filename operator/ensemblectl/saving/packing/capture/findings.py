@@ -1,10 +1,11 @@
-"""Collects what all pickles of one `save` hold and need, and turns it into warnings."""
+"""Collects what all pickles of one `save` hold and need, and rejects their credentials."""
 
 from __future__ import annotations
 
 import dis
 import os
-from collections.abc import Iterable, Iterator, Mapping
+import zipfile
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
@@ -12,9 +13,12 @@ from types import FunctionType
 from typing import Any
 
 from ensemblectl.messages import format_names
-from ensemblectl.saving.packing.capture.credentials import CredentialScan
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.packing.capture.credentials import MAX_SCANNED_BYTES, CredentialScan
 from ensemblectl.saving.packing.capture.outside import select_user_files
-from ensemblectl.saving.packing.user_code import list_names, walk_code
+from ensemblectl.saving.packing.capture.variables import classify_variables
+from ensemblectl.saving.packing.user_code import list_names, read_source_lines, walk_code
+from ensemblectl.saving.reading.variables import Variables
 
 _MAX_LISTED = 20
 _MAX_PATH_CHARACTERS = 4096
@@ -23,13 +27,16 @@ _MAX_PATH_CHARACTERS = 4096
 class Captures:
     """The findings about the functions and the members."""
 
-    def __init__(self) -> None:
+    def __init__(self, included: Collection[str] = ()) -> None:
+        self.included = included
+        """The names of the credentials that the user wants to be stored."""
         self.modules: set[str] = set()
         """Those that the pickles name."""
         self.paths: set[str] = set()
         """Those that the code has opened, and its texts that may be paths."""
         self.builds_sets = False
-        self._variables: set[str] = set()
+        self._texts: set[str] = set()
+        self._reads_environment = False
         self._credentials = CredentialScan(os.environ)
 
     def add_object(self, obj: object) -> None:
@@ -45,33 +52,52 @@ class Captures:
         self._credentials.add_variables(variables)
         constants: list[object] = []
         for code in walk_code(function.__code__):
-            constants += code.co_consts
+            for constant in code.co_consts:
+                constants += constant if isinstance(constant, tuple | frozenset) else [constant]
             self.builds_sets |= any(map(_is_building_set, dis.get_instructions(code)))
+        place = f"a literal in {function.__name__}"
         for constant in constants:
-            self._credentials.add_value(constant, f"a literal in `{function.__name__}`")
+            self._credentials.add_value(constant, place)
+        for lines in read_source_lines([function]).values():
+            self._credentials.add_source("".join(lines.values()), place)
 
         texts = {str(value) for value in (*constants, *variables.values()) if isinstance(value, str | Path)}
         # These reveal the files that a cache or a compiled library hides from `record_opened_files`.
         for text in texts:
             if len(text) < _MAX_PATH_CHARACTERS and Path(text).suffix:
                 self.paths.add(text)
-        if not list_names(function).isdisjoint({"environ", "getenv"}):
-            self._variables |= texts.intersection(os.environ) - {"_"}
+        self._texts |= texts
+        self._reads_environment |= not list_names(function).isdisjoint({"environ", "getenv"})
 
-    def list_warnings(self) -> list[str]:
-        """Describe the credentials and the environment variables, by their names only."""
-        warnings = []
-        if credentials := sorted(self._credentials.list_names()):
-            warnings.append(
-                f"{format_names(credentials, _MAX_LISTED)}: stored in the folder, and may be a credential; if so, "
-                "remove it, or read it from `os.environ` within the function"
+    def list_credentials(self) -> list[str]:
+        """Return the name or the place of each credential that the user has not included."""
+        return sorted(self._credentials.list_names().difference(self.included))
+
+    def check_credentials(self) -> None:
+        """Raise `SaveError` if a pickle holds a credential."""
+        if names := self.list_credentials():
+            raise SaveError(
+                f"{format_names(names, _MAX_LISTED)}: got what looks like a secret, which the folder would hold; read "
+                f"it from `os.environ` within the function, or store it with include={names[:_MAX_LISTED]}"
             )
-        if self._variables:
-            warnings.append(
-                f"{format_names(sorted(self._variables), _MAX_LISTED)}: your code reads this from the environment, "
-                "which is not stored; in a cluster, set it in `placement.env`"
-            )
-        return warnings
+
+    def check_wheel(self, path: Path) -> None:
+        """Raise `SaveError` if a file in the wheel of an editable package holds a credential."""
+        with zipfile.ZipFile(path) as wheel:
+            for entry in wheel.infolist():
+                name = entry.filename
+                if name in self.included or entry.file_size >= MAX_SCANNED_BYTES or ".dist-info/" in name:
+                    continue
+                if line := self._credentials.find_line(wheel.read(entry), Path(name).suffix):
+                    raise SaveError(
+                        f"{name}, line {line}: got what looks like a secret, in a package that the folder would hold; "
+                        f"read it from an environment variable, or store it with include={[name]}"
+                    )
+
+    def select_variables(self) -> Variables:
+        """Return the environment variables that the code names. One function may pass the name to another."""
+        names = self._texts.intersection(os.environ) if self._reads_environment else set()
+        return classify_variables({name: os.environ[name] for name in names})
 
     def list_files(self, records: Iterable[Mapping[Any, object]]) -> list[str]:
         """Return the files that the code uses, apart from those of the records, which clients send."""
@@ -112,9 +138,9 @@ _current: ContextVar[Captures | None] = ContextVar("captures", default=None)
 
 
 @contextmanager
-def collect_captures() -> Iterator[Captures]:
+def collect_captures(included: Collection[str] = ()) -> Iterator[Captures]:
     """Yield the findings about every pickle that is written in the block, by the writer of any format."""
-    captures = Captures()
+    captures = Captures(included)
     token = _current.set(captures)
     try:
         yield captures

@@ -22,7 +22,15 @@ _LARGE_BYTES = 2**20
 _ALWAYS_LARGE_BYTES = 4 * _LARGE_BYTES
 _MAX_PLACEHOLDERS = 1000
 """A folder with more files that are left out is guarded as a whole."""
-_READABLE_REASONS = (Reason.DATA, Reason.SAMPLE, Reason.SECRET, Reason.NOTEBOOK, Reason.EXCLUDED, Reason.UNREADABLE)
+_READABLE_REASONS = (
+    Reason.UNUSED,
+    Reason.DATA,
+    Reason.SAMPLE,
+    Reason.SECRET,
+    Reason.NOTEBOOK,
+    Reason.EXCLUDED,
+    Reason.UNREADABLE,
+)
 """The code may test whether such a file exists."""
 _GUARDED_REASONS = (Reason.VERSION_CONTROL, Reason.ENVIRONMENT, Reason.SAVED, Reason.UNREADABLE)
 """A library may probe a cache or its credentials, and expects the usual error."""
@@ -44,7 +52,7 @@ class ArchiveWriter:
 
     selection: Selection
     contents: Mapping[Path, bytes]
-    """Those of the texts, without their secrets, and of the files that exist only in the copy."""
+    """Those of the texts, and of the files that exist only in the copy."""
     earlier_large_files: int | None
     """Their number in the folder that is saved over."""
 

@@ -154,11 +154,11 @@ def _list_torch_hub_repositories(files: Collection[Path]) -> Iterator[Path]:
     return (path.parent for path in files if path.name == "hubconf.py")
 
 
-def list_named_repositories(texts: Collection[str]) -> Iterator[Path]:
+def list_named_repositories(literals: Collection[str]) -> Iterator[Path]:
     """Yield the folders of the cached models that the code names, because a later record may load one."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     home = Path(os.environ.get("HF_HOME") or cache / "huggingface")
     for repository in Path(os.environ.get("HF_HUB_CACHE") or home / "hub").glob(f"{HUB_REPOSITORY_PREFIX}*"):
         name = repository.name.removeprefix(HUB_REPOSITORY_PREFIX).replace("--", "/")
-        if any(name in text for text in texts):
-            yield from list_hub_folders(repository, texts)
+        if name in literals:
+            yield from list_hub_folders(repository, literals)

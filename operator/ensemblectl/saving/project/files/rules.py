@@ -30,6 +30,7 @@ class Reason(StrEnum):
     CREDENTIAL = "credentials"
     SECRET = "files with a secret that were never opened"  # noqa: S105 - it is a description
     DATA = "data that was never opened"
+    UNUSED = "files that the code neither opens nor names"
     SAMPLE = "the sample"
     NOTEBOOK = "notebooks"
     SAVED = "saved ensembles"
@@ -67,6 +68,7 @@ _MODEL_SUFFIXES = frozenset((
     ".pt", ".pth", ".ckpt", ".safetensors", ".onnx", ".keras", ".joblib", ".cbm", ".ubj", ".model", ".pb", ".tflite",
     ".py", ".so",
 ))
+_SERIALIZED_SUFFIXES = frozenset((".pkl", ".pickle", ".bin", ".npy", ".npz", ".h5", ".hdf5", ".skops", ".gguf"))
 # fmt: on
 _DATA_WORD = re.compile(r"(?<![a-z])(data|datasets?|raw|train|training|inputs?)(?![a-z])")
 _MODEL_WORD = re.compile(r"model|weight|checkpoint|ckpt|fold|embed|vocab|index")
@@ -118,6 +120,24 @@ def _may_be_data(path: PurePath) -> bool:
     text = path.as_posix().lower()
     has_data_name = _DATA_WORD.search(text) is not None and _MODEL_WORD.search(text) is None
     return bool(suffixes & _DATA_SUFFIXES) or has_data_name
+
+
+def may_be_model(path: PurePath) -> bool:
+    """Return whether a file may hold a model, or a part of one, which a later record may load. The path is relative."""
+    if path.suffix == ".py":
+        return False
+    is_serialized = path.suffix in _SERIALIZED_SUFFIXES and not _may_be_data(path)
+    return is_serialized or path.suffix in _MODEL_SUFFIXES or _MODEL_WORD.search(path.as_posix().lower()) is not None
+
+
+def select_peers(paths: Collection[PurePath], opened: Collection[PurePath]) -> set[PurePath]:
+    """Return the files that resemble an opened one, as those of another region or language do. Paths are relative."""
+    keys = set()
+    for path in opened:
+        is_script = path.suffix == ".py" and len(path.parts) == 1  # those beside it may train or deploy
+        if not is_script:
+            keys.update([*_list_peer_keys(path), (path.parent, path.stem)])
+    return {path for path in paths if not keys.isdisjoint([*_list_peer_keys(path), (path.parent, path.stem)])}
 
 
 def select_data_sets(sizes: Mapping[PurePath, int], opened: Collection[PurePath]) -> set[PurePath]:

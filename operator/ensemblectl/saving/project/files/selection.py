@@ -12,7 +12,9 @@ from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.project.files import rules
 from ensemblectl.saving.project.files.elsewhere import HUB_REPOSITORY_PREFIX, Elsewhere, list_hub_folders
 from ensemblectl.saving.project.files.rules import Reason
+from ensemblectl.saving.project.files.texts import Mentions
 
+_HUB_PREFIXES = (HUB_REPOSITORY_PREFIX, "datasets--", "spaces--")
 _MAX_FILES = 100_000
 _MAX_UNOPENED_BYTES_ELSEWHERE = 2**31
 """A folder from elsewhere with more than this is a store of data or of experiments, and not a part of the project."""
@@ -38,6 +40,10 @@ class Patterns:
         """Return whether `--include` has this very file, which alone stores a secret."""
         return any(self.root / pattern == path for pattern in self.include)
 
+    def shorten(self, path: Path) -> str:
+        """Return a path as the user would pass it."""
+        return str(path.relative_to(self.root) if path.is_relative_to(self.root) else path)
+
     def reaches_into(self, folder: Path) -> bool:
         """Return whether `--include` names a folder, or something within it."""
         return any((self.root / pattern).is_relative_to(folder) for pattern in self.include)
@@ -56,6 +62,11 @@ class Selection:
     unmatched: list[str] = field(default_factory=list)
     """The user's patterns that have matched nothing."""
 
+    def leave_out(self, path: Path, reason: Reason) -> None:
+        """Revoke the decision to store a file."""
+        del self.stored[path]
+        self.left_out[path] = reason
+
 
 @dataclass(frozen=True)
 class Usage:
@@ -65,6 +76,8 @@ class Usage:
     written: Collection[Path]
     samples: Collection[Path]
     """The files of `data`."""
+    mentions: Mentions
+    """The words of the texts that it has read. The selection adds those of the texts that these name."""
 
     def has_read(self, path: Path) -> bool:
         """Return whether the code has read a file, also through the target of a link."""
@@ -79,7 +92,7 @@ def select_files(patterns: Patterns, elsewhere: Elsewhere, usage: Usage, destina
     """
     root = patterns.root
     selector = _Selector(patterns, usage, destination)
-    selector.add_folder(root)
+    selector.add_folder(root, only_related=True)
     included = [root / pattern for pattern in patterns.include if not (root / pattern).is_relative_to(root)]
     read_folders = {parent for path in usage.read for parent in path.parents}
     folder_names = {folder.name for folder in read_folders}
@@ -88,7 +101,7 @@ def select_files(patterns: Patterns, elsewhere: Elsewhere, usage: Usage, destina
     for folder in sorted({*elsewhere.whole_folders, *hub_folders, *filter(Path.is_dir, included)}):
         selector.add_folder(folder)
     for folder in sorted(elsewhere.folders):
-        selector.add_folder(folder, max_unopened_bytes=_MAX_UNOPENED_BYTES_ELSEWHERE)
+        selector.add_folder(folder, only_related=True, max_unopened_bytes=_MAX_UNOPENED_BYTES_ELSEWHERE)
 
     # The code may also read a file in a folder that is left out, such as a cache of downloads.
     skipped = filter(_is_no_package_file, (path for path in usage.read if root in path.parents))
@@ -115,18 +128,41 @@ class _Selector:
         self._usage = usage
         self._destination = destination
 
-    def add_folder(self, folder: Path, max_unopened_bytes: int | None = None) -> None:
-        """Decide on each file below a folder."""
+    def add_folder(self, folder: Path, *, only_related: bool = False, max_unopened_bytes: int | None = None) -> None:
+        """Decide on each file below a folder. `only_related` leaves out those that nothing connects with the code."""
         if folder in self.selection.listings:
             return
         sizes = dict(self._walk(folder, ancestors=frozenset()))
         reasons = self._classify_files(folder, sizes)
+        if only_related:
+            candidates = [path for path, reason in reasons.items() if reason is None]
+            reasons |= dict.fromkeys(self._list_unrelated(folder, candidates), Reason.UNUSED)
         kept = [path for path, reason in reasons.items() if reason is None]
         unopened = list(filterfalse(self._usage.has_read, kept))
         if max_unopened_bytes is not None and sum(sizes[path] for path in unopened) > max_unopened_bytes:
             reasons |= dict.fromkeys(unopened, Reason.DATA)
         for path, size in sizes.items():
             self._decide(path, size, reasons[path])
+
+    def _list_unrelated(self, folder: Path, paths: Collection[Path]) -> set[Path]:
+        """Return the files that no record is likely to open. They may be private, and a server reports a mistake."""
+        usage = self._usage
+        relative = {path: path.relative_to(folder) for path in paths}
+        peers = rules.select_peers(relative.values(), [relative[path] for path in filter(usage.has_read, paths)])
+        unrelated = set()
+        for path, name in relative.items():
+            is_in_used_folder = any(folder / parent in usage.read for parent in name.parents[:-1])
+            if not (usage.has_read(path) or is_in_used_folder or name in peers or rules.may_be_model(name)):
+                unrelated.add(path)
+
+        # A module that a later record imports may name further files.
+        named = relative.keys() - unrelated
+        while True:
+            usage.mentions.add_modules(named)
+            named = {path for path in unrelated if usage.mentions.names_file(relative[path])}
+            if not named:
+                return unrelated
+            unrelated -= named
 
     def _classify_files(self, folder: Path, sizes: Mapping[Path, int]) -> dict[Path, Reason | None]:
         relative: dict[Path, PurePath] = {path: path.relative_to(folder) for path in sizes}
@@ -207,7 +243,12 @@ class _Selector:
             return Reason.SAVED
         if folder.name == "blobs" and _is_hub_repository(folder.parent):
             return Reason.CACHE
-        return None if self._patterns.reaches_into(folder) else rules.classify_folder(folder.name, names)
+        if self._patterns.reaches_into(folder):
+            return None
+        if folder.name.startswith(_HUB_PREFIXES):  # a cache is shared, and `select_files` adds the models in use
+            is_named = folder.name.partition("--")[2].replace("--", "/") in self._usage.mentions.literals
+            return None if is_named else Reason.CACHE
+        return rules.classify_folder(folder.name, names)
 
 
 def _is_unicode(name: str) -> bool:

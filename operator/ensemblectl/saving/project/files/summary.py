@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from ensemblectl.messages import format_names
 from ensemblectl.saving.project.files.elsewhere import HUB_REPOSITORY_PREFIX
-from ensemblectl.saving.project.files.environment import Variables
 from ensemblectl.saving.project.files.rules import Reason
 from ensemblectl.saving.project.files.selection import Selection
 
@@ -46,25 +45,6 @@ def _list_names(selection: Selection, reason: Reason, root: Path) -> Iterator[st
     for folder, count in counts.items():
         if count > _MAX_NAMED_FILES:
             yield f"{count:,} files in {_shorten(folder, root)}/"
-
-
-def list_warnings(
-    selection: Selection, root: Path, redacted: Mapping[Path, Sequence[str]], variables: Variables
-) -> Iterator[str]:
-    """Yield a warning for each file and variable that is stored without its secrets, and for each idle pattern."""
-    for path, names in redacted.items():
-        name = _shorten(path, root)
-        yield (
-            f"{name}: stored without what may be secret ({format_names(names)}); set such values in "
-            f"the server's environment, or store the file as it is with --include {name}"
-        )
-    if variables.withheld:
-        yield (
-            f"{format_names(variables.withheld)}: your code reads this from the environment, and it may be secret, so "
-            "it is not stored; in a cluster, set it in `placement.env`"
-        )
-    for pattern in selection.unmatched:
-        yield f"the pattern '{pattern}' matches no file of the project"
 
 
 def _shorten(path: Path, root: Path) -> str:

@@ -1,38 +1,31 @@
-"""Reads the source files and the configurations of a project, and keeps their secrets out of the folder."""
+"""Reads the source files and the configurations of a project, and finds the files and variables that they name.
+
+A later record may take a branch that the sample has not, so what the code names counts as well as what it has used.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import ast
+import re
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
+from pathlib import Path, PurePath
 
-from ensemblectl.saving.project.files.redaction import Redacted, is_harmless, redact_credential_file, redact_text
-from ensemblectl.saving.project.files.rules import Reason, is_credential
-from ensemblectl.saving.project.files.selection import Patterns, Selection, Usage
+from ensemblectl.saving.packing.capture.credentials import MAX_CONFIGURATION_CHARACTERS
+from ensemblectl.saving.project.files.rules import is_credential
 
 _MAX_BYTES = 2**20
-_MIN_SECRET_CHARACTERS = 8
 # fmt: off
 _SUFFIXES = frozenset((
     "", ".py", ".sh", ".json", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".properties", ".gin", ".xml", ".txt",
     ".md", ".rst", ".ipynb", ".tf", ".tfvars",
 ))
 # fmt: on
-
-
-@dataclass
-class Texts:
-    """The texts as they are stored."""
-
-    contents: dict[Path, bytes] = field(default_factory=dict)
-    redacted: dict[Path, list[str]] = field(default_factory=dict)
-    """The names of the values that were replaced in each file."""
-
-    def add(self, path: Path, redacted: Redacted) -> None:
-        """Add one file."""
-        self.contents[path] = redacted.text.encode(errors="surrogateescape")
-        if redacted.names:
-            self.redacted[path] = list(dict.fromkeys(redacted.names))
+_WORD = re.compile(r"[\w./*-]+")
+_INTERPOLATED_VARIABLE = re.compile(r"\$\{?(?:[\w.]*env:)?(\w+)")
+_ENVIRONMENT_READERS = frozenset(("environ", "getenv"))
+_SETTINGS_CLASS = "BaseSettings"
 
 
 def read_text(path: Path) -> str | None:
@@ -45,41 +38,79 @@ def read_text(path: Path) -> str | None:
     return None if content is None or b"\0" in content else content.decode(errors="surrogateescape")
 
 
-def redact_texts(selection: Selection, patterns: Patterns, usage: Usage, secrets: Collection[str]) -> Texts:
-    """Return the texts without their secrets. `secrets` are those of the environment, which a file may repeat.
+@dataclass
+class Mentions:
+    """The words of some texts."""
 
-    A file with one secret may have others that no pattern finds, so it leaves the selection unless the code reads it.
-    """
-    credentials = {path for path in (*selection.stored, *selection.left_out) if is_credential(Path(*path.parts[-2:]))}
-    known = set(secrets)
-    for path in credentials:
-        known |= redact_credential_file(read_text(path) or "").secrets
-    distinctive = sorted(filter(_is_distinctive, known), key=len, reverse=True)
+    literals: set[str] = field(default_factory=set)
+    """The strings of the code, and the words of the configurations."""
+    identifiers: set[str] = field(default_factory=set)
+    """The names that the code imports or calls."""
+    paths: set[str] = field(default_factory=set)
+    """The last part of each literal, and the parts of each imported module's name."""
+    _fields: set[str] = field(default_factory=set)
+    _interpolated: set[str] = field(default_factory=set)
 
-    texts = Texts()
-    for path in list(selection.stored):
-        text = read_text(path)
-        if text is None and (path not in credentials or patterns.names_exactly(path)):
-            continue
-        redacted = Redacted(text or "")
-        if not patterns.names_exactly(path):
-            redacted = _redact_file(redacted.text, path, distinctive, is_credential=path in credentials)
-        if redacted.names and not usage.has_read(path):
-            del selection.stored[path]
-            selection.left_out[path] = Reason.SECRET
-        else:
-            texts.add(path, redacted)
-    return texts
+    def add_files(self, paths: Iterable[Path]) -> None:
+        """Add those that are texts."""
+        for path in paths:
+            text = read_text(path) or ""
+            if path.suffix == ".py":
+                with suppress(SyntaxError, ValueError):
+                    self._add_code(ast.parse(text))
+            elif len(text) <= MAX_CONFIGURATION_CHARACTERS:
+                self._add_literals(_WORD.findall(text))
+                self._interpolated.update(_INTERPOLATED_VARIABLE.findall(text))
 
+    def add_modules(self, paths: Iterable[Path]) -> None:
+        """Add those that are Python code."""
+        self.add_files(path for path in paths if path.suffix == ".py")
 
-def _redact_file(text: str, path: Path, secrets: Collection[str], *, is_credential: bool) -> Redacted:
-    if not is_credential:
-        return redact_text(text, path, secrets)
-    redacted = redact_credential_file(text)
-    redacted.names = redacted.names or ["its comments"]
-    return redacted
+    def _add_code(self, module: ast.Module) -> None:
+        for node in ast.walk(module):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                words = [word for word in _WORD.findall(node.value) if PurePath(word).suffix]  # of a command line
+                self._add_literals([node.value, *words])
+                self._interpolated.update(_INTERPOLATED_VARIABLE.findall(node.value))
+            elif isinstance(node, ast.alias):
+                self.paths.update(node.name.split("."))
+                self.identifiers.add(node.name)
+            elif isinstance(node, ast.ImportFrom):
+                self.paths.update((node.module or "").split("."))
+            elif isinstance(node, ast.Attribute):
+                self.identifiers.add(node.attr)
+            elif isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
+                self._fields.add(node.target.id.lower())
 
+    def _add_literals(self, literals: Collection[str]) -> None:
+        self.literals.update(literals)
+        for literal in literals:
+            name = literal.rstrip("/*").rpartition("/")[2]
+            self.paths.add(name.removeprefix("*"))
+            self.paths.update(name.split(".")[:-1])  # a stem, or the modules before the name of a class
+            if "*" in literal:
+                self.paths.update(literal.split("/"))
 
-def _is_distinctive(secret: str) -> bool:
-    """A value such as "postgres" or "true" is also a word of the code."""
-    return len(secret) >= _MIN_SECRET_CHARACTERS and not is_harmless("", secret)
+    def names_file(self, path: PurePath) -> bool:
+        """Return whether a text names a file, its suffix or one of its folders. The path is relative."""
+        imports_by_name = path.suffix == ".py" and "import_module" in self.identifiers
+        names = {*path.parts, path.stem, path.suffix} - {""}
+        return imports_by_name or not self.paths.isdisjoint(names)
+
+    def list_variables(self, names: Iterable[str]) -> Iterator[str]:
+        """Yield those of some environment variables that the code may read."""
+        reads_environment = not self.identifiers.isdisjoint(_ENVIRONMENT_READERS)
+        # pydantic-settings reads a field from the variable of its name, in any case, and after any `env_prefix`.
+        has_settings = _SETTINGS_CLASS in self.identifiers
+        prefixes = ["", *(literal.lower() for literal in self.literals if literal.endswith("_"))]
+        for name in names:
+            is_literal = name in self.literals and (reads_environment or has_settings)
+            key = name.lower().partition("__")[0]
+            is_field = has_settings and any(key.removeprefix(prefix) in self._fields for prefix in prefixes)
+            if is_literal or is_field or name in self._interpolated:
+                yield name
+
+    def loads_dotenv(self) -> bool:
+        """Return whether the code reads a `.env` file only for defaults of its environment variables."""
+        has_loader = not self.identifiers.isdisjoint(("load_dotenv", _SETTINGS_CLASS))
+        return has_loader and "dotenv_values" not in self.identifiers

@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any
 
 from ensemble_runtime.config import ColumnType, ModelFormat, TensorSpec
-from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.model_description import FeatureUse
 from ensemble_runtime.config.sizes import MAX_TABLE_ROWS, count_default_queue_rows, is_table, row_stride
 from ensemble_runtime.config.transforms.base import ItemSpec
@@ -57,8 +56,7 @@ def _declare_table(sent: ItemSpec, taken: Sequence[TensorSpec], members: Sequenc
     if ColumnType.TEXT in (sent.column_types or ()):
         fields["max_bytes"] = _choose_text_limit(sent.columns or (), taken_by_column)
     # The members are warmed up with the examples, and a fitted encoder rejects synthetic values.
-    has_real_examples = bool(sent.examples) and DEFAULT_EXAMPLES[ColumnType.TEXT][0] not in sent.examples
-    if not has_real_examples or any(_may_reject_numbers(member, sent) for member in members):
+    if not sent.examples or any(_may_reject_numbers(member, sent) for member in members):
         fields["examples"] = _collect_examples(sent, taken_by_column)
         fields["public_examples"] = False if fields["examples"] else None
     return TensorSpec(**fields)
