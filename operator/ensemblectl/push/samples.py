@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zipfile
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,9 +16,11 @@ def reduce_samples(spec: EnsembleSpec, bundle: Bundle, folder: Path) -> Bundle:
     """Return the samples file to upload. A smaller one is written into `folder`, and equal files give equal bytes.
 
     Raises:
-        ManifestError: It is not a samples file.
+        ManifestError: It is damaged, or of a later release.
     """
     (file,) = bundle.files
+    if not zipfile.is_zipfile(file.path):  # it has no stored requests; `push` does not validate a file's format
+        return bundle
     samples = read_samples(file.path)
     # Where a replica runs no stored request, the first one still provides real rows for profiles.
     count = REPLICA_REQUESTS if spec.transforms and not has_side_effects(spec) else 1
