@@ -75,11 +75,18 @@ class TorchExport:
         Args:
             separates_weights: Whether the weights go to a file of their own even if the graph's could hold them.
         """
-        shapes = (tuple(map(dict, self.inputs.values())),)
-        return _call_exporter(self, path, dynamo=True, dynamic_shapes=shapes, external_data=separates_weights)
+        return _call_exporter(self, path, dynamo=True, dynamic_shapes=self._shapes, external_data=separates_weights)
+
+    def export_unoptimized(self) -> Any:
+        """Return the `ONNXProgram` of torch.export, in which each weight is still an initializer with its own name."""
+        return _call_exporter(self, None, dynamo=True, dynamic_shapes=self._shapes, optimize=False)
+
+    @property
+    def _shapes(self) -> tuple[Any, ...]:
+        return (tuple(map(dict, self.inputs.values())),)
 
 
-def _call_exporter(job: TorchExport, path: Path, **options: Any) -> Any:
+def _call_exporter(job: TorchExport, path: Path | None, **options: Any) -> Any:
     names = {"input_names": list(job.inputs), "output_names": list(job.outputs)}
     with torch.no_grad():
         return torch.onnx.export(job.module, tuple(job.example), path, verbose=False, **names, **options)

@@ -14,6 +14,7 @@ from torch import nn
 import ensemblectl
 from ensemble_runtime.config.formats import source_info
 from ensemble_runtime.devices.placement import apply_placement
+from ensemblectl.authoring.torch_export import TorchExport
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.saving.formats import networks
 
@@ -115,6 +116,34 @@ def test_export_that_never_ends_is_stopped(tmp_path, monkeypatch):
 
     assert report.formats == {"m": "Python"}
     assert "its export was stopped after" in str(report)
+
+
+class Fold(nn.Module):
+    def __init__(self, limit):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+        self.layers[1].running_mean.normal_()
+        self.limit = limit
+
+    def forward(self, rows):
+        assert int(rows.shape[1]) == 4  # the tracer cannot prove this harmless
+        return self.layers(rows).clamp(max=self.limit)
+
+
+def test_folds_share_one_export_unless_they_differ_in_a_constant_that_no_example_reaches(tmp_path, monkeypatch):
+    exported = []
+    export = TorchExport.export_unoptimized
+    monkeypatch.setattr(TorchExport, "export_unoptimized", lambda job: exported.append(job) or export(job))
+    torch.manual_seed(0)
+    folds = {"a": Fold(100.0).eval(), "b": Fold(100.0).eval(), "c": Fold(200.0).eval()}
+    ensemblectl.save(tmp_path / "saved", folds, data=[{"x": row} for row in ROWS[:3]], verify=False)
+
+    assert len(exported) == 2
+    rows = np.concatenate([ROWS, 1e4 * ROWS])
+    for name, fold in folds.items():
+        session = onnxruntime.InferenceSession(tmp_path / f"saved/members/{name}.onnx")
+        (output,) = session.run(None, {session.get_inputs()[0].name: rows})
+        np.testing.assert_allclose(output, fold(torch.tensor(rows)).detach(), rtol=1e-3, atol=1e-5)
 
 
 def test_missing_onnxscript_is_reported_and_torch_is_pinned(tmp_path, monkeypatch):

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
 
 from ensemblectl.saving.running import prober
-from ensemblectl.saving.running.prober import Prober
+from ensemblectl.saving.running.prober import Prober, call_with_limit
 
 
 @pytest.fixture
@@ -48,6 +49,34 @@ def test_endless_call_is_interrupted_outside_the_main_thread(short_limit):
         assert pool.submit(own.attempt, loop).result() is None
         assert pool.submit(own.attempt, abs, -1).result() == 1
     assert own.timeouts == 1
+
+
+def call_here(function, *arguments):
+    return function(*arguments)
+
+
+def call_in_thread(function, *arguments):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function, *arguments).result()
+
+
+@pytest.mark.parametrize("call", [call_here, call_in_thread])
+def test_limit_counts_cpu_time_and_not_the_wait_for_a_core(call, monkeypatch):
+    monkeypatch.setattr(prober, "_MAX_WAITING_FACTOR", 10_000)
+    with monkeypatch.context() as starved:
+        starved.setattr(time, "process_time", lambda: 0.0)
+        assert call(call_with_limit, lambda: time.sleep(0.1), 0.02) is None
+    with pytest.raises(TimeoutError):
+        call(call_with_limit, loop, 0.02)
+
+
+def test_outer_limit_ends_an_inner_call_that_has_time_left():
+    def call_inner():
+        with suppress(TimeoutError):
+            call_with_limit(loop, 1000)
+
+    with pytest.raises(TimeoutError):
+        call_with_limit(call_inner, 0.02)
 
 
 def test_callers_alarm_is_restored():

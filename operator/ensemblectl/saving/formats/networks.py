@@ -21,6 +21,7 @@ from ensemble_runtime.functions.structures import flatten_output, rebuild
 from ensemble_runtime.versions.pins import make_pins
 from ensemblectl.authoring.torch_export import FrozenLine, TorchExport, record_frozen_lines
 from ensemblectl.messages import note, show_notes
+from ensemblectl.saving.formats import folds
 from ensemblectl.saving.formats.causes import add_user_line
 from ensemblectl.saving.formats.guards import add_guard_examples
 from ensemblectl.saving.formats.loops import has_fixed_lengths
@@ -29,10 +30,10 @@ from ensemblectl.saving.formats.stored import StoredMember, Task, UnsuitableErro
 from ensemblectl.saving.packing.capture.network_files import strip_onnx_file, strip_program, strip_torchscript_file
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.reading.module_state import preserve_module
-from ensemblectl.saving.running.prober import call_with_limit, get_remaining_seconds
+from ensemblectl.saving.running.prober import call_with_limit
 
 EXPORT_SECONDS = 240.0
-"""The time limit of an exporter, with its checks."""
+"""The CPU time of an exporter, with its checks."""
 _SECONDS_PER_WEIGHT = 5e-7
 """A large network gets further time, because writing and running it takes that."""
 _ONNXSCRIPT_REMEDY = "install onnxscript, which the second ONNX exporter needs, and save again"
@@ -80,6 +81,8 @@ def list_writers(task: Task) -> Iterator[Callable[[], StoredMember]]:
         example = {name: values[:2] for name, values in concatenate([example, example]).items()}
     arguments = tuple(torch.from_numpy(example[spec.name].copy()) for spec in task.inputs)
     attempts = _Attempts(task, module, arguments)
+    if task.exports and folds.identify_architecture(task, module) in task.exports:
+        yield partial(attempts.run, _export_to_onnx)
     yield partial(attempts.run, _trace_to_onnx)
     if _has_torchscript(module):
         yield partial(attempts.run, _write_torchscript)
@@ -88,9 +91,8 @@ def list_writers(task: Task) -> Iterator[Callable[[], StoredMember]]:
     for label, write in (slow_writers | {"as a torch.export program": _export_program}).items():
         if attempts.is_hopeless:
             return
-        seconds = min(attempts.seconds, get_remaining_seconds())
         with show_notes():
-            note(f"exporting '{task.model.name}' {label}, for at most {seconds:.0f} s ...")
+            note(f"exporting '{task.model.name}' {label}, for at most {attempts.seconds:.0f} s ...")
         yield partial(attempts.run, write)
 
 
@@ -114,7 +116,7 @@ class _Attempts:
                 return call_with_limit(partial(write, self._task, self._module, self._arguments), self.seconds)
         except TimeoutError:
             self.is_hopeless = True
-            raise UnsuitableError(f"its export was stopped after {self.seconds:.0f} s") from None
+            raise UnsuitableError(f"its export was stopped after {self.seconds:.0f} s of CPU time") from None
         except torch.onnx.OnnxExporterError as error:
             self.is_hopeless = type(error).__name__ == "TorchExportError"  # the class is private
             raise
@@ -182,10 +184,20 @@ def _trace(task: Task, module: Any, arguments: Sequence[Any], *, allows_lengths:
 
 
 def _export_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
+    architecture = folds.identify_architecture(task, module)
+    # It returns to `exports` after its check, so a module that fails with another's graph then gets its own.
+    exported = task.exports.pop(architecture, None) or _plan_export(task, module, arguments).export_unoptimized()
+    is_shared = folds.can_serve_folds(exported, module)
+    program = folds.copy_for_fold(exported, module) if is_shared else exported
+
     path = task.make_path(".onnx")
-    program = _plan_export(task, module, arguments).export(path)
+    program.optimize()
+    program.save(path, external_data=False)
     strip_onnx_file(path)
-    return _describe_onnx_file(add_guard_examples(task, program.exported_program), path)
+    stored = _describe_onnx_file(add_guard_examples(task, program.exported_program), path)
+    if is_shared:
+        task.exports[architecture] = exported
+    return stored
 
 
 def _describe_onnx_file(task: Task, path: Path) -> StoredMember:

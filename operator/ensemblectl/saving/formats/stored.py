@@ -48,6 +48,8 @@ class Task:
     prober: Prober
     value_read: str | None = None
     """See `PlainEnsemble.value_reads`."""
+    exports: dict[str, Any] = field(default_factory=dict)
+    """The graphs that the folder's earlier members have left for their folds; see `folds`."""
 
     def make_path(self, suffix: str) -> Path:
         """Return the path of the member's file."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 
@@ -24,7 +24,7 @@ from ensemblectl.saving.observing.predict.results import compare_results, comput
 from ensemblectl.saving.observing.predict.varying import find_process_keys, find_varying_keys
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.messages import BuildRequest
-from ensemblectl.saving.project.models.discovery import FoundModel, ModelFinder
+from ensemblectl.saving.project.models.discovery import RELOADED, FoundModel, ModelFinder
 from ensemblectl.saving.project.models.recording import CallRecorder
 from ensemblectl.saving.project.survey import read_project_arguments
 from ensemblectl.saving.reading.definition import to_object_name
@@ -37,8 +37,9 @@ from ensemblectl.saving.running.plain import PlainEnsemble
 _PLANNING_SECONDS = 1.5
 """The time of the records from which calls are planned. They run about six more times."""
 _MIN_PLANNED_RECORDS = 4
-_MAX_ROUNDS = 3
+_MAX_ROUNDS = 5
 _NO_MEMBER = "none"
+_NOT_NAMED = "--member does not name it"
 
 
 @dataclass(frozen=True)
@@ -50,6 +51,8 @@ class _CopyRun:
     """Those from which calls are planned."""
     models: Mapping[str, FoundModel]
     recording: Recording | None = None
+    wrappers: Collection[str] = ()
+    """See `ImportedProject.wrappers`."""
 
 
 def build_project(build: BuildRequest) -> SaveReport:
@@ -73,9 +76,12 @@ def build_project(build: BuildRequest) -> SaveReport:
     run_copy = _record_copy if build.survey.ledger.has_side_effects else _compare_copy
     copy = run_copy(build, finder, progress)
     obstacles = _list_obstacles(copy.models, build)
+    opened = {name for name, obstacle in obstacles.items() if obstacle in (build.obstacle, _NOT_NAMED, RELOADED)}
     with isolate_checks(build.originals, environment):
         cause = "others cannot be converted"
         for _ in range(_MAX_ROUNDS):
+            if copy.recording is None:  # otherwise the records must not run again
+                copy = _add_inner_models(copy, finder, obstacles, opened)
             try:
                 return _save(build, copy, obstacles)
             except UnconvertedError as error:
@@ -88,6 +94,23 @@ def build_project(build: BuildRequest) -> SaveReport:
                 cause = describe_failure_with_members(error)
                 break
         return _save(build, copy, dict.fromkeys(copy.models, cause) | obstacles)
+
+
+def _add_inner_models(copy: _CopyRun, finder: ModelFinder, obstacles: dict[str, str], opened: set[str]) -> _CopyRun:
+    """Add the networks within each model that has an obstacle, unless it is among `opened`. Both arguments grow."""
+    models = dict(copy.models)
+    while pending := sorted(obstacles.keys() - opened):
+        opened.update(pending)
+        for outer in pending:
+            for name, found in finder.list_inner_models(outer, models[outer]).items():
+                is_known = name in models or any(other.identity == found.identity for other in models.values())
+                if is_known or len(models) - len(obstacles) >= MAX_MEMBERS:
+                    continue
+                models[name] = found
+                if found.obstacle is not None:
+                    obstacles[name] = found.obstacle
+    wrappers = {name for name, found in models.items() if finder.has_inner_models(found)}
+    return replace(copy, models=models, wrappers=wrappers)
 
 
 def describe_failure_with_members(error: EnsembleError) -> str:
@@ -126,7 +149,7 @@ def _record_copy(build: BuildRequest, finder: ModelFinder, progress: Progress) -
         objects = {name: found.model for name, found in models.items() if found.obstacle is None}
         definition = read_project_arguments(build.request, build.survey.file_arguments, objects).definition
         sample = arguments.sample.take(last_rows[:reserved])
-        recording.gpu_use = devices.find_gpu_use(definition, sample, progress, runs_once=True)
+        recording.gpu_use = devices.find_gpu_use(definition, sample, progress, runs_once=True, is_project=True)
     return _CopyRun(reference, rows, models, recording)
 
 
@@ -177,7 +200,7 @@ def _list_obstacles(models: Mapping[str, FoundModel], build: BuildRequest) -> di
     for name, model in models.items():
         obstacle = build.obstacle or model.obstacle
         if patterns and not _is_chosen(name, patterns):
-            obstacle = "--member does not name it"
+            obstacle = _NOT_NAMED
         if obstacle is not None:
             obstacles[name] = obstacle
     return obstacles
@@ -207,6 +230,7 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str]) -> 
         results=[reference.results[row] for row in rows],
         varying=reference.varying,
         reason=_explain_no_members(request.members, has_models=bool(models)),
+        wrappers=members.keys() & copy.wrappers,
     )
     definition = replace(arguments.definition, project=project)
     arguments = replace(

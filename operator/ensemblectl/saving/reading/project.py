@@ -28,3 +28,5 @@ class ImportedProject:
     varying: VaryingKeys
     reason: str
     """Why no call is planned, if it has no members."""
+    wrappers: Collection[str] = ()
+    """The members that have networks within them, which are tried instead if none of their own calls is planned."""

@@ -9,14 +9,13 @@ from __future__ import annotations
 import ctypes
 import io
 import logging
-import math
 import signal
 import threading
 import time
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, redirect_stderr, redirect_stdout
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import numpy as np
 
@@ -32,6 +31,8 @@ _SLOWDOWN = 50
 """A longer input may take this multiple of the slowest call on `data`."""
 _REPEAT_SECONDS = 0.1
 """The interrupt is repeated, because a bare `except` swallows it."""
+_MAX_WAITING_FACTOR = 20
+"""A call with a limit on its CPU time may only wait. It ends after this multiple of the limit on the wall clock."""
 
 
 class _Timeout(BaseException):
@@ -54,7 +55,7 @@ class Prober:
         seconds = max(least_seconds, _SLOWDOWN * self.slowest_seconds)
         with silence_output():
             try:
-                with prevent_sending(), _limit_time(seconds):
+                with prevent_sending(), _limit_time(seconds, lambda: True):
                     return function(*args, **kwargs)
             except _Timeout:
                 self.timeouts += 1
@@ -80,18 +81,24 @@ class Prober:
         return messages
 
 
-def call_with_limit(function: Callable[[], _T], seconds: float) -> _T:
-    """Return the result of a call, or raise `TimeoutError` after so many seconds."""
+def call_with_limit(function: Callable[[], _T], cpu_seconds: float) -> _T:
+    """Return the result of a call, or raise `TimeoutError` after so much CPU time, however busy the machine is.
+
+    The call also gets that time on the wall clock, because the idle threads of a pool spin on all cores.
+    """
+    cpu_deadline = time.process_time() + cpu_seconds
+    deadline = time.monotonic() + _MAX_WAITING_FACTOR * cpu_seconds
+
+    def is_overdue() -> bool:
+        return time.process_time() >= cpu_deadline or time.monotonic() >= deadline
+
     try:
-        with _limit_time(seconds):
+        with _limit_time(cpu_seconds, is_overdue):
             return function()
     except _Timeout:
+        if not is_overdue():  # it is the limit of an outer call
+            raise
         raise TimeoutError from None
-
-
-def get_remaining_seconds() -> float:
-    """Return the time that is left of the running `call_with_limit`, or infinity."""
-    return (hasattr(signal, "getitimer") and signal.getitimer(signal.ITIMER_REAL)[0]) or math.inf
 
 
 @contextmanager
@@ -116,30 +123,37 @@ def _make_sink() -> io.TextIOWrapper:
     return io.TextIOWrapper(io.BytesIO(), "utf-8", errors="replace")
 
 
-def _limit_time(seconds: float) -> AbstractContextManager[None]:
-    """Raise `_Timeout` in the block after so many seconds. A call into a C library may have to return first."""
+def _limit_time(seconds: float, is_overdue: Callable[[], bool]) -> AbstractContextManager[None]:
+    """Raise `_Timeout` in the block once it is overdue, but not before so many seconds have passed.
+
+    A call into a C library may have to return first.
+    """
     is_main_thread = threading.current_thread() is threading.main_thread()
     # Python cannot restore a handler that C code has installed.
     if is_main_thread and hasattr(signal, "SIGALRM") and signal.getsignal(signal.SIGALRM) is not None:
-        return _interrupt_with_signal(seconds)
-    return _interrupt_from_thread(seconds)
+        return _interrupt_with_signal(seconds, is_overdue)
+    return _interrupt_from_thread(seconds, is_overdue)
 
 
 @contextmanager
-def _interrupt_with_signal(seconds: float) -> Iterator[None]:
+def _interrupt_with_signal(seconds: float, is_overdue: Callable[[], bool]) -> Iterator[None]:
     """A signal also ends a sleep and a regular expression, but only the main thread receives it."""
 
-    def interrupt(*_: object) -> None:
-        raise _Timeout
+    def interrupt(*arguments: object) -> None:
+        elapsed = time.monotonic() - started
+        if is_nested and elapsed >= outer_seconds:
+            outer_handler(*arguments)
+        if elapsed >= seconds and is_overdue():
+            raise _Timeout
 
     started = time.monotonic()
     outer_seconds, outer_interval = signal.setitimer(signal.ITIMER_REAL, 0)
-    outer_handler = signal.signal(signal.SIGALRM, interrupt)
-    if outer_seconds and getattr(outer_handler, "__code__", None) is interrupt.__code__:
-        seconds = min(seconds, outer_seconds)  # the block is part of one with a limit of its own
+    outer_handler: Any = signal.getsignal(signal.SIGALRM)
+    is_nested = outer_seconds > 0 and getattr(outer_handler, "__code__", None) is interrupt.__code__
+    signal.signal(signal.SIGALRM, interrupt)
     try:
         try:
-            signal.setitimer(signal.ITIMER_REAL, seconds, _REPEAT_SECONDS)
+            signal.setitimer(signal.ITIMER_REAL, min(seconds, outer_seconds) if is_nested else seconds, _REPEAT_SECONDS)
             yield
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
@@ -152,14 +166,15 @@ def _interrupt_with_signal(seconds: float) -> Iterator[None]:
 
 
 @contextmanager
-def _interrupt_from_thread(seconds: float) -> Iterator[None]:
+def _interrupt_from_thread(seconds: float, is_overdue: Callable[[], bool]) -> Iterator[None]:
     thread = ctypes.c_ulong(threading.get_ident())
     running = threading.Lock()
 
     def interrupt() -> None:
         delay = seconds
         while not running.acquire(timeout=delay):
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(_Timeout))
+            if is_overdue():
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(_Timeout))
             delay = _REPEAT_SECONDS
 
     watchdog = threading.Thread(target=interrupt, name="save-probe-timeout", daemon=True)

@@ -21,6 +21,7 @@ from ensemblectl.saving.reading.definition import Kind, Model, make_unique
 from ensemblectl.saving.reading.sample import UNLIMITED
 from ensemblectl.saving.running.plain import Flat
 from ensemblectl.saving.tensors.arguments import declare_serialized, name_leaves, round_up
+from ensemblectl.saving.tensors.row_sizes import Shape
 
 _SUM_TOLERANCE = 1e-3
 _MIN_LENGTH = 1024
@@ -39,6 +40,8 @@ class MemberOutputs:
     """The limit of its variable input axes, as a multiple of their longest size in these runs; None without any."""
     has_any_count: bool = False
     """See `Batching.has_any_count`."""
+    longest_shapes: Sequence[Shape] = ()
+    """Those of its arrays for the longest input that the limit allows, unless a run has that length."""
 
     def list_arrays(self, leaf: int) -> list[Array]:
         """Return one of its arrays in each run, with the batch axis of the pipeline."""
@@ -65,7 +68,7 @@ def declare_outputs(members: Sequence[MemberOutputs], *, is_shared: bool) -> tup
         for index, name in enumerate(name_leaves(first, "output")):
             arrays = member.list_arrays(index)
             datatype, dtype = find_datatype(place, arrays)
-            spec = _declare_output(place, name, datatype, arrays, member)
+            spec = _declare_output(place, name, datatype, member, index)
             key = index if is_shared else (name, spec.datatype, spec.shape)
             if key not in specs:
                 unique = make_unique(name, [other.name for other in specs.values()])
@@ -79,9 +82,8 @@ def declare_outputs(members: Sequence[MemberOutputs], *, is_shared: bool) -> tup
     return list(specs.values()), layouts
 
 
-def _declare_output(
-    place: str, name: str, datatype: Datatype, arrays: Sequence[Array], member: MemberOutputs
-) -> TensorSpec:
+def _declare_output(place: str, name: str, datatype: Datatype, member: MemberOutputs, leaf: int) -> TensorSpec:
+    arrays = member.list_arrays(leaf)
     if member.outputs[0].structure.kind == "serialized":
         return declare_serialized(name, arrays)
     shape = merge_shapes(place, (values.shape[1:] for values in arrays))
@@ -91,7 +93,8 @@ def _declare_output(
         datatype = Datatype.FP64
     fields: dict[str, Any] = {"max_bytes": TEXT_BYTES} if datatype is Datatype.BYTES else {}
     if -1 in shape:
-        fields["max_length"] = _choose_output_limit(shape, arrays, member)
+        estimate = _choose_output_limit(shape, arrays, member)
+        fields["max_length"] = max(estimate, _measure_longest_output(shape, member, leaf))
     return TensorSpec(name=name, datatype=datatype, shape=shape, **fields)
 
 
@@ -105,6 +108,14 @@ def _choose_output_limit(shape: tuple[int, ...], arrays: Sequence[Array], member
     scaled = round_up(math.ceil(longest * member.growth))
     may_be_count = len(variable) == 1 and member.is_wrapped
     return max(limit, scaled) if may_be_count else scaled
+
+
+def _measure_longest_output(shape: Shape, member: MemberOutputs, leaf: int) -> int:
+    """An output may grow faster than its input, as it does if the network crops a fixed context."""
+    if leaf >= len(member.longest_shapes):
+        return 0
+    sizes = zip(reversed(member.longest_shapes[leaf]), reversed(shape), strict=False)  # it may have a batch axis
+    return max((size for size, declared in sizes if declared == -1), default=0)
 
 
 def _merge_outputs(place: str, known: TensorSpec, spec: TensorSpec) -> TensorSpec:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from functools import partial
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config import TensorSpec
@@ -24,7 +24,7 @@ from ensemblectl.saving.tensors.arguments import (
 from ensemblectl.saving.tensors.members import find_max_length, predict_tensors
 from ensemblectl.saving.tensors.outputs import MemberOutputs, declare_outputs
 from ensemblectl.saving.tensors.probes import Probes
-from ensemblectl.saving.tensors.row_sizes import drop_oversized_probes
+from ensemblectl.saving.tensors.row_sizes import Shape, drop_oversized_probes
 from ensemblectl.saving.tensors.unbatched.arrangement import arrange_runs
 from ensemblectl.saving.tensors.unbatched.limits import allow_any_count
 from ensemblectl.saving.tensors.widening.results import declare_results
@@ -102,6 +102,8 @@ class _Inputs:
     growth: float | None = None
     """See `MemberOutputs.growth`."""
     is_truncated: bool = False
+    longest_shapes: Mapping[str, Sequence[Shape]] = field(default_factory=dict)
+    """By model; see `MemberOutputs.longest_shapes`."""
 
 
 def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probes: Probes) -> Signature:
@@ -122,7 +124,11 @@ def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probe
         if inputs[-1].is_truncated:
             truncated.update(layout.tensors)
 
-    members = [arrangement.describe_member(model, inputs[model.function].growth) for model in definition.models]
+    members = []
+    for model in definition.models:
+        own_inputs = inputs[model.function]
+        member = arrangement.describe_member(model, own_inputs.growth)
+        members.append(replace(member, longest_shapes=own_inputs.longest_shapes.get(model.name, ())))
     outputs, output_layouts = declare_outputs(members, is_shared=definition.has_rule)
 
     ensemble = _build_layout(plain, record, arguments, members, output_layouts, packs_rows)
@@ -170,14 +176,15 @@ def _limit_inputs(
         return _Inputs(specs)
     is_truncated = probes.longest_text is not None and _is_truncated(specs, rows)
     limit = longest
+    measure_outputs = cache(partial(_measure_outputs, plain, function, layout, specs, rows[0], packs_rows))
     if not is_truncated:
-        accepts = partial(_accepts_length, plain, function, layout, specs, rows[0], packs_rows)
         sample_runs = len(rows) - len(probes.resized)
         limit = choose_length_limit(specs, rows, sample_runs)
         works = max(length for length in lengths if length <= limit)
-        limit = find_max_length(accepts, works, limit, plain.prober)
+        limit = find_max_length(lambda length: bool(measure_outputs(length)), works, limit, plain.prober)
     limited = [spec if spec.fixed else spec.model_copy(update={"max_length": limit}) for spec in specs]
-    return _Inputs(limited, limit / longest, is_truncated)
+    longest_shapes = measure_outputs(limit) if limit > longest else {}
+    return _Inputs(limited, limit / longest, is_truncated, longest_shapes)
 
 
 def _build_layout(
@@ -236,7 +243,7 @@ def _is_truncated(specs: Sequence[TensorSpec], rows: Sequence[Tensors]) -> bool:
     return True
 
 
-def _accepts_length(
+def _measure_outputs(
     plain: PlainEnsemble,
     function: int,
     layout: Value,
@@ -244,10 +251,14 @@ def _accepts_length(
     example: Tensors,
     packs_rows: bool,
     length: int,
-) -> bool:
+) -> dict[str, list[Shape]]:
+    """Return the shapes of each model's outputs for inputs of a length, or nothing if one of them rejects it."""
     tensors = stretch_rows(specs, example, length)
     arguments = take_row(tensors, 0) if packs_rows else tensors
+    shapes = {}
     for model in plain.definition.list_models(function):
-        if plain.prober.attempt(predict_tensors, plain, model, layout, arguments) is None:
-            return False
-    return True
+        output = plain.prober.attempt(predict_tensors, plain, model, layout, arguments)
+        if output is None:
+            return {}
+        shapes[model.name] = [values.shape for values in output.leaves]
+    return shapes

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from ensemble_runtime.backends.python import ENTRY_FILE
 from ensemble_runtime.config import DeviceKind, ModelFormat, Precision, TensorSpec
@@ -52,16 +53,21 @@ _TORCH_SOURCE = """\
 
 
 def store_member(
-    signature: Signature, outputs: Sequence[TensorSpec], index: int, folder: Path, plain: PlainEnsemble
+    signature: Signature,
+    outputs: Sequence[TensorSpec],
+    index: int,
+    folder: Path,
+    plain: PlainEnsemble,
+    exports: dict[str, Any],
 ) -> StoredMember:
-    """Write one member into a folder.
+    """Write one member into a folder. All its members get the same `exports`; see `Task.exports`.
 
     Raises:
         SaveError: It cannot even be pickled.
         UnsuitableError: It is a model of a project, and could only be a Python member.
     """
     task = _make_task(signature, outputs, index, folder, plain.prober)
-    task = replace(task, value_read=plain.value_reads.get(task.model.name))
+    task = replace(task, value_read=plain.value_reads.get(task.model.name), exports=exports)
     existing = set(folder.iterdir())
     causes: list[str] = []
     try:

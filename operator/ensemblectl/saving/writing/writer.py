@@ -49,10 +49,11 @@ class FolderWriter:
         plain, rule = self.observation.plain, self.observation.rule
         outputs = self.signature.outputs if rule is None else rule.outputs
         models = plain.definition.models
+        exports: dict[str, Any] = {}
 
         def store(index: int) -> StoredMember:
             progress.show(f"writing member {index + 1} of {len(models)}, '{models[index].name}'")
-            return store_member(self.signature, outputs, index, self.folder / MEMBERS, plain)
+            return store_member(self.signature, outputs, index, self.folder / MEMBERS, plain, exports)
 
         has_time_limit = plain.definition.project is not None
         stored = convert_models(models, store) if has_time_limit else list(map(store, range(len(models))))

@@ -123,8 +123,7 @@ def test_models_are_named_after_the_variables_and_keys_that_hold_them():
 
 
 def test_architecture_that_fails_or_is_slow_is_tried_once(monkeypatch):
-    monkeypatch.setattr(conversion, "ARCHITECTURE_SECONDS", 0.05)
-    monkeypatch.setattr(conversion, "_MODEL_SECONDS", 0.0)
+    monkeypatch.setattr(conversion, "MODEL_CPU_SECONDS", 0.02)
     widths = {"slow0": 1, "slow1": 1, "bad0": 2, "bad1": 2}
     models = read_models({name: make_network(width=width) for name, width in widths.items()})
     tried = []
@@ -140,3 +139,39 @@ def test_architecture_that_fails_or_is_slow_is_tried_once(monkeypatch):
     assert tried == ["slow0", "bad0"]
     assert raised.value.causes.keys() == widths.keys()
     assert "stopped after" in raised.value.causes["slow1"]
+
+
+def test_fold_that_fails_leaves_the_others_converted():
+    models = read_models({f"fold{seed}": make_network(seed) for seed in range(3)})
+
+    def store(index):
+        if index == 1:
+            raise UnsuitableError("its outputs differ")
+        return "stored"
+
+    with pytest.raises(UnconvertedError) as raised:
+        conversion.convert_models(models, store)
+    assert raised.value.causes == {"fold1": "its outputs differ"}
+
+
+class Wrapper(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.folds = torch.nn.ModuleList([make_network(0), make_network(1)])
+        self.head = torch.nn.Linear(2, 1)
+        self.unused = make_network(2)
+
+    def forward(self, rows):
+        return self.head(sum(fold(rows) for fold in self.folds))
+
+
+def test_inner_models_are_the_networks_that_have_run_within_a_model(tmp_path):
+    wrapper = Wrapper()
+    finder = ModelFinder(tmp_path)
+    with finder.observe():
+        wrapper(torch.ones(1, 2))
+    (outer,) = finder.list_models("infer").values()
+
+    inner = finder.list_inner_models("wrapper", outer)
+    assert {name: found.obstacle for name, found in inner.items()} == {"wrapper.folds.0": None, "wrapper.folds.1": None}
+    assert not any(map(finder.has_inner_models, inner.values()))

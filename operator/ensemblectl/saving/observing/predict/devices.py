@@ -49,7 +49,9 @@ def count_reserved_rows(rows: int) -> int:
     return min(max(MIN_RESERVED_ROWS, rows // 3), 2 * _TIMED_RECORDS)
 
 
-def find_gpu_use(definition: Definition, sample: Sample, progress: Progress, *, runs_once: bool) -> GpuUse | None:
+def find_gpu_use(
+    definition: Definition, sample: Sample, progress: Progress, *, runs_once: bool, is_project: bool
+) -> GpuUse | None:
     """Return what some records compute on GPUs, or None. With `runs_once`, other records are timed than observed."""
     if not may_use_gpu():
         return None
@@ -61,7 +63,8 @@ def find_gpu_use(definition: Definition, sample: Sample, progress: Progress, *, 
     records = [partial(compute, sample.take([row])) for row in range(len(sample.records))]
     observed, timed = (records[::2], records[1::2]) if runs_once else (records, records[:_TIMED_RECORDS])
     models = {model.name: model.original for model in definition.models}
-    use = observe_gpu_use(definition.combine, models, observed, timed)
+    function = None if is_project else definition.combine
+    use = observe_gpu_use(function, models, observed, timed)
     return use if use.devices else None
 
 

@@ -55,12 +55,15 @@ class GpuUse:
 
 
 def observe_gpu_use(
-    function: Any,
+    function: Any | None,
     models: Mapping[str, Any],
     records: Sequence[Callable[[], object]],
     timed: Sequence[Callable[[], object]],
 ) -> GpuUse:
-    """Return what a function does on GPUs. Each of `records` and of `timed` calls it once."""
+    """Return what a function does on GPUs. Each of `records` and of `timed` calls it once.
+
+    `function` is None for a project, which has this process to itself.
+    """
     observer = _Observer()
     budget = SampleBudget()
     with ExitStack() as undoing:
@@ -78,8 +81,12 @@ def observe_gpu_use(
                 break
 
     # A model that no record has called is loaded all the same.
-    resident = [*observer.tensors.keys(), *filter(_is_on_gpu, Reachable(function).tensors)]
-    observer.use.memory_bytes = peak_bytes + _sum_storage_bytes(resident)
+    if function is None:
+        resident_bytes = sum(map(torch.cuda.memory_allocated, _list_used_gpus()))
+    else:
+        resident = [*observer.tensors.keys(), *filter(_is_on_gpu, Reachable(function).tensors)]
+        resident_bytes = _sum_storage_bytes(resident)
+    observer.use.memory_bytes = peak_bytes + resident_bytes
     if observer.use.devices:
         observer.use.record_seconds = _time_records(timed)
     return observer.use
@@ -170,9 +177,13 @@ def _is_on_gpu(value: object) -> bool:
     return isinstance(value, torch.Tensor) and bool(value.is_cuda)
 
 
+def _list_used_gpus() -> list[int]:
+    return [gpu for gpu in range(torch.cuda.device_count()) if torch.cuda.memory_reserved(gpu)]
+
+
 def _measure_peak_bytes(run: Callable[[], object]) -> int:
     """Return the memory that a call allocates at its peak, on all GPUs together."""
-    gpus = [gpu for gpu in range(torch.cuda.device_count()) if torch.cuda.memory_reserved(gpu)]
+    gpus = _list_used_gpus()
     before = sum(map(torch.cuda.memory_allocated, gpus))
     for gpu in gpus:
         torch.cuda.reset_peak_memory_stats(gpu)

@@ -15,7 +15,7 @@ from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.functions.predict.methods import CALL
 from ensemblectl.messages import format_names
-from ensemblectl.saving.errors import DependenceError, SaveError
+from ensemblectl.saving.errors import DependenceError, SaveError, UnconvertedError
 from ensemblectl.saving.observing.cases import StoredCases, limit_cases
 from ensemblectl.saving.observing.clock import find_clock_use
 from ensemblectl.saving.observing.independence import extend_categories
@@ -100,6 +100,7 @@ def _plan_function(
             raise
         except SaveError as error:
             reason = str(error)
+            _reject_wrappers(definition, {model.name: reason for model in definition.models})
         else:
             reason = devices.explain_unplanned_gpu_work(kept_use, observation.planned_models)
             if reason is None:
@@ -110,6 +111,14 @@ def _plan_function(
         return devices.place_on_gpus(observation, kept_use, reason)
     observation = replace(observation, calls={_WHOLE: f"every model runs as it is, because {reason}"})
     return devices.place_on_cpus(observation, use, allows_gpus=workspace.allows_gpus)
+
+
+def _reject_wrappers(definition: Definition, causes: Mapping[str, str]) -> None:
+    """Raise `UnconvertedError` for those of some models without planned calls that have networks within them."""
+    wrappers = () if definition.project is None else definition.project.wrappers
+    rejected = {name: cause for name, cause in causes.items() if name in wrappers}
+    if rejected:
+        raise UnconvertedError(rejected)
 
 
 def _explain_whole_function(definition: Definition, use: GpuUse | None) -> str | None:
@@ -150,7 +159,7 @@ def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result],
     for trace in traces:
         obstacles = dict(trace.obstacles) | obstacles
     obstacles |= program.unsuitable
-    members = _plan_members(program, traces, obstacles)
+    members = _plan_members(base, program, traces, obstacles)
 
     plain = PredictEnsemble(base, program, members)
     plain.prober.slowest_seconds = record_seconds
@@ -188,11 +197,15 @@ def _describe_varying(definition: Definition) -> Iterator[str]:
         yield f"{names}: this part of the result changes with each call, so it is served, but never compared"
 
 
-def _plan_members(program: ProgramCopy, traces: Sequence[Trace], obstacles: Mapping[str, str]) -> list[PlannedMember]:
+def _plan_members(
+    base: Definition, program: ProgramCopy, traces: Sequence[Trace], obstacles: Mapping[str, str]
+) -> list[PlannedMember]:
     if not program.models:
         return [plan_placeholder(_WHOLE, len(traces))]
     models = {name: model for name, model in program.originals.items() if name not in program.unsuitable}
     members = plan_members(models, [trace.calls for trace in traces])
+    unplanned = program.models.keys() - {member.pattern.call.model for member in members}
+    _reject_wrappers(base, {name: obstacles.get(name, "its calls fit no member") for name in unplanned})
     if not members:
         causes = [f"'{name}': {obstacle}" for name, obstacle in obstacles.items()]
         raise SaveError("; ".join(["no call of a model in `members` can be planned", *causes[:1]]))

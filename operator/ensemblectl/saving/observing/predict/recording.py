@@ -79,7 +79,13 @@ def begin_recording(workspace: Workspace, definition: Definition, count: int) ->
     if ledger.has_side_effects:
         reserved = devices.count_reserved_rows(len(rows))
         rows, observed = rows[:-reserved], rows[-reserved:]
-    use = devices.find_gpu_use(definition, sample.take(observed), workspace.progress, runs_once=ledger.has_side_effects)
+    use = devices.find_gpu_use(
+        definition,
+        sample.take(observed),
+        workspace.progress,
+        runs_once=ledger.has_side_effects,
+        is_project=definition.project is not None,
+    )
     return rows, Recording(gpu_use=use)
 
 

@@ -119,6 +119,10 @@ class ImportedProgram(ProgramCopy):
         self.models = {**self.models, name: model}
         self.states[name] = ModelState(model)
 
+    def remove_model(self, name: str) -> None:
+        """Stop tracing a model, if it is traced."""
+        self.models = {other: model for other, model in self.models.items() if other != name}
+
     @contextmanager
     def _activate(self) -> Iterator[None]:
         yield

@@ -30,6 +30,8 @@ _TABULAR_LIBRARIES = frozenset(("catboost", "lightgbm", "sklearn", "xgboost"))
 _WRAPPER_PACKAGES = ("torch.", "sentence_transformers.")
 """Their modules are single layers, or wrap a network that is found within them."""
 _TORCH_CONTAINERS = ("Sequential", "RecursiveScriptModule", "TopLevelTracedModule")
+_NO_DIGEST = "it has no digest, because it cannot be pickled"
+RELOADED = "the code loads it more than once; keep it in a variable or a cache"
 
 
 @dataclass
@@ -55,6 +57,9 @@ class ModelFinder:
         self._found: dict[object, FoundModel] = {}
         self._is_closed = False
         self._seen: dict[int, weakref.ref[Any]] = {}
+        self._inner_modules: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        """By their `id`, the torch modules that have run as a part of a model."""
+        self._opened: set[int] = set()
         self._running: dict[int, type] = {}
         """By thread, the class of the model that it is calling."""
 
@@ -90,6 +95,38 @@ class ModelFinder:
         names = name_models([(model.model, model.variable) for model in found], modules)
         return dict(sorted(zip(names, found, strict=True), key=lambda pair: pair[0]))
 
+    def look_inside(self, outer: FoundModel, obstacle: str) -> None:
+        """Find the networks within a model from now on, as if the function called them itself."""
+        outer.obstacle = obstacle
+        self._opened.add(id(outer.model))
+
+    def list_inner_models(self, name: str, outer: FoundModel) -> dict[str, FoundModel]:
+        """Return the outermost networks that have run within a model, by their names."""
+        if not _is_torch_module(outer.model):
+            return {}
+        inner = {}
+        for path, module in self._list_inner_networks(name, outer.model):
+            found = FoundModel(module, self._identify(module), variable=None)
+            found.obstacle = self._find_obstacle(found) if found.identity.fingerprint else _NO_DIGEST
+            inner[path] = found
+        return inner
+
+    def has_inner_models(self, outer: FoundModel) -> bool:
+        """Return whether `list_inner_models` has any, without hashing their weights."""
+        return _is_torch_module(outer.model) and any(self._list_inner_networks("", outer.model))
+
+    def _list_inner_networks(self, path: str, parent: Any) -> Iterator[tuple[str, Any]]:
+        for name, child in parent.named_children():
+            if id(child) in self._inner_modules and _is_model(child, "forward"):
+                yield f"{path}.{name}", child
+            else:
+                yield from self._list_inner_networks(f"{path}.{name}", child)
+
+    def _identify(self, model: Any) -> ModelIdentity:
+        owner = type(model)
+        fingerprint = compute_fingerprint(model, str(self.root))
+        return ModelIdentity(module=owner.__module__, class_name=owner.__qualname__, fingerprint=fingerprint or "")
+
     def _find_obstacle(self, found: FoundModel) -> str | None:
         identity = found.identity
         if find_class(identity.module, identity.class_name) is not type(found.model):
@@ -100,11 +137,16 @@ class ModelFinder:
 
     def _trace_call(self, frame: FrameType, event: str, _: Any) -> Callable[..., Any] | None:
         code = frame.f_code
-        if code.co_name not in _FUNCTIONS or not code.co_argcount or threading.get_ident() in self._running:
+        if code.co_name not in _FUNCTIONS or not code.co_argcount:
+            return None
+        if threading.get_ident() in self._running:
+            self._record_inner_call(frame)
             return None
         if is_torch_tracing():
             return None
         model = frame.f_locals.get(code.co_varnames[0])
+        if id(model) in self._opened:
+            return None
         if not _is_model(model, code.co_name) or self._is_part_of_running_model(model, frame):
             return None
         self._running[threading.get_ident()] = type(model)
@@ -112,6 +154,12 @@ class ModelFinder:
             self._add(model, frame)
         frame.f_trace_lines = False
         return self._trace_return
+
+    def _record_inner_call(self, frame: FrameType) -> None:
+        if frame.f_code.co_name in _TORCH_FUNCTIONS:
+            module = frame.f_locals.get(frame.f_code.co_varnames[0])
+            if _is_torch_module(module):
+                self._inner_modules[id(module)] = module
 
     def _trace_return(self, frame: FrameType, event: str, _: Any) -> Callable[..., Any]:
         if event == "return":
@@ -126,19 +174,17 @@ class ModelFinder:
     def _add(self, model: Any, frame: FrameType) -> None:
         key = id(model)
         self._seen[key] = weakref.ref(model, lambda _: self._seen.pop(key, None))
-        owner = type(model)
-        fingerprint = compute_fingerprint(model, str(self.root))
-        identity = ModelIdentity(module=owner.__module__, class_name=owner.__qualname__, fingerprint=fingerprint or "")
+        identity = self._identify(model)
         known = self._found.get(identity)
         if known is not None:
             known.model = model
-            known.obstacle = known.obstacle or "the code loads it more than once; keep it in a variable or a cache"
+            known.obstacle = known.obstacle or RELOADED
             return
         caller = _find_user_frame(frame)
         variables = {} if caller is None else caller.f_locals
         holders = {name for name, value in variables.items() if value is model}
         variable = min(holders - {"self"}, default=None)
-        obstacle = "it has no digest, because it cannot be pickled" if fingerprint is None else None
+        obstacle = None if identity.fingerprint else _NO_DIGEST
         self._found[identity] = FoundModel(model, identity, variable, obstacle)
 
 
@@ -147,6 +193,11 @@ def _find_user_frame(frame: FrameType) -> FrameType | None:
     while caller is not None and not is_user_source(caller.f_code.co_filename):
         caller = caller.f_back
     return caller
+
+
+def _is_torch_module(value: Any) -> bool:
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(value, torch.nn.Module)
 
 
 def _is_model(value: Any, function: str) -> bool:

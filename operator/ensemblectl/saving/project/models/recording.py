@@ -31,6 +31,8 @@ class CallRecorder:
         self._finder = finder
         self._program = ImportedProgram(function, (), widens_halves=False)
         self._traces: list[Trace] = []
+        self._wrappers: set[str] = set()
+        """The keys of the models that are no longer traced, so that their inner networks are."""
         self._budget = SampleBudget()
         self._initial_peak_bytes = _read_peak_bytes()
 
@@ -41,13 +43,26 @@ class CallRecorder:
             SaveError: The function fails.
         """
         for found in self._finder.list_found():
-            if _make_key(found) not in self._program.models:
+            if _make_key(found) not in {*self._program.models, *self._wrappers}:
                 self._program.add_model(_make_key(found), found.model)
         with self._finder.observe():
             trace = trace_record(self._plain, self._program, sample, watches_models=True)
         self._traces.append(trace)
+        self._open_wrappers(trace)
         self.is_full = self._budget.is_spent(len(self._traces), trace.size)
         return trace.result
+
+    def _open_wrappers(self, trace: Trace) -> None:
+        """Trace the inner networks of each model none of whose calls has fit. No record can run again for that."""
+        obstacles = {**trace.obstacles, **self._program.unsuitable}
+        for found in self._finder.list_found():
+            key = _make_key(found)
+            if key not in obstacles or not self._finder.has_inner_models(found):
+                continue
+            if not any(call.model == key for earlier in self._traces for call in earlier.calls):
+                self._finder.look_inside(found, obstacles[key])
+                self._wrappers.add(key)
+                self._program.remove_model(key)
 
     def finish(self, models: Mapping[str, FoundModel]) -> Recording:
         """Return the traces under the names of the models, and give each unsuitable model its obstacle."""
