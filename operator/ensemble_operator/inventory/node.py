@@ -162,7 +162,11 @@ class NodeRecord:
     """The GPU driver's major version, if GKE has annotated it."""
 
 
-_KARPENTER_TYPE_LABELS = ("karpenter.k8s.aws/instance-gpu-name", "karpenter.azure.com/sku-gpu-name")
+_KARPENTER_TYPE_LABELS = (
+    "karpenter.k8s.aws/instance-gpu-name",
+    "karpenter.azure.com/sku-gpu-name",
+    "eks.amazonaws.com/instance-gpu-name",  # EKS Auto Mode
+)
 _TYPE_LABELS = ("cloud.google.com/gke-accelerator", "k8s.amazonaws.com/accelerator", "nvidia.com/gpu.product")
 GPU_TYPE_LABELS = (*_TYPE_LABELS, *_KARPENTER_TYPE_LABELS)
 

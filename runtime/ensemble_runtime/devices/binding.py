@@ -126,6 +126,8 @@ def _bind_gpu(device: Device) -> str:
     gpu = nvidia.find_gpu(device.uuid)
     os.environ["CUDA_DEVICE_ORDER"] = "PCI_BUS_ID"
     os.environ["CUDA_VISIBLE_DEVICES"] = gpu.uuid
+    # Since 2.14, torch compiles some operators with Triton on their first call. An image has no C compiler for that.
+    os.environ.setdefault("TORCH_DISABLE_NATIVE_JIT", "1")
     return f"{gpu.uuid} {gpu.pci_bus_id}"
 
 

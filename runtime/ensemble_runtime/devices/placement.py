@@ -30,12 +30,14 @@ ON_CPU = Placement()
 
 
 def apply_placement(placement: Placement | None = ON_CPU) -> AbstractContextManager[Any]:
-    """Return a context in which this thread's calls of torch follow a placement, if there is one."""
+    """Return a context in which this thread and those that it starts follow a placement, if there is one."""
     if placement is None or placement.is_original or sys.modules.get("torch") is None:
         return nullcontext()
     from ensemble_runtime.devices.torch_placement import PlacementMode
 
-    return PlacementMode(placement.device, widens_halves=placement.widens_halves)
+    mode = PlacementMode(placement.device, widens_halves=placement.widens_halves)
+    mode.covers_threads = True
+    return mode
 
 
 def load_pickle(file: IO[bytes], placement: Placement) -> Any:
@@ -56,6 +58,8 @@ def find_placed_class(module: str, name: str, find: Callable[[str, str], Any], p
     """Return what an unpickler's `find` does for a stored name, or a replacement that loads with a placement."""
     if (module, name) == ("torch.storage", "_load_from_bytes"):  # it has no `map_location`
         return partial(_load_storage, placement)
+    if module == "torch.cuda" and name.endswith("Tensor") and placement.device == "cpu":
+        module = "torch"
     target = find(*migrate_name(module, name))
     if target is load_script_module:
         return partial(target, device=placement.device, widens_halves=placement.widens_halves)

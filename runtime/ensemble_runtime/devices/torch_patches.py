@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Self
 
 import torch
@@ -18,6 +19,8 @@ _SELECT_GPU = torch.cuda.device.__init__
 _CREATE_AUTOCAST = torch.autocast.__init__
 _SYNCHRONIZE = torch.cuda.synchronize
 _SET_GPU = torch.cuda.set_device
+_START_THREAD = threading.Thread.start
+_GENERATOR = torch.Generator
 _RESTORE_STORAGE = torch.serialization.default_restore_location
 _LOAD_SCRIPT: Any = getattr(torch.jit, "load", None)
 _SCRIPT_METHOD: Any = getattr(torch, "ScriptMethod", None)
@@ -27,16 +30,21 @@ _NO_GPU = -1
 _list_modes: Callable[[], list[Any]] = getattr(torch.overrides, "_get_current_function_mode_stack", list)
 """The function is private. Without it, no replacement finds a mode, so each behaves as its original."""
 
+Attributes = dict[tuple[Any, str], Callable[..., Any]]
+
 
 class PatchingMode(TorchFunctionMode):  # type: ignore[misc]
     """A mode in which DataParallel and `torch.cuda` use one device, which may be the CPU."""
+
+    covers_threads = False
+    """Whether a thread that starts in the mode stays in it for its life."""
 
     def __init__(self, device: str) -> None:
         super().__init__()
         self.device = torch.device(device)
 
     def __enter__(self) -> Self:
-        _PATCHES.acquire()
+        _PATCHES.acquire(has_gpu=self.device.type == "cuda" or torch.cuda.is_initialized())
         super().__enter__()
         return self
 
@@ -104,6 +112,47 @@ def _set_gpu(device: Any) -> None:
         _SET_GPU(device)
 
 
+def _is_on_cpu() -> bool:
+    mode = _find_mode()
+    return mode is not None and mode.device.type == "cpu"
+
+
+def _describe_cpu(query: Callable[..., Any], result: Any, /, *args: Any, **kwargs: Any) -> Any:
+    return result if _is_on_cpu() else query(*args, **kwargs)
+
+
+class _GeneratorType(type):
+    """`torch.Generator` is a compiled class, so another one must stand in for it."""
+
+    def __call__(cls, device: Any = "cpu") -> Any:
+        mode = _find_mode()
+        names_gpu = isinstance(device, int) or str(device).startswith("cuda")
+        return _GENERATOR(mode.device if mode is not None and names_gpu else device)
+
+    def __instancecheck__(cls, value: object) -> bool:
+        return isinstance(value, _GENERATOR)
+
+
+class _Generator(metaclass=_GeneratorType):
+    pass
+
+
+def _start_thread(thread: threading.Thread) -> None:
+    """Libraries load weights in a pool of threads, and functions call their folds in one."""
+    mode = _find_mode()
+    if mode is not None and mode.covers_threads:
+        vars(thread)["run"] = partial(_run_in_mode, mode, thread.run)
+    _START_THREAD(thread)
+
+
+def _run_in_mode(mode: PatchingMode, run: Callable[[], None]) -> None:
+    TorchFunctionMode.__enter__(mode)  # an idle thread of a pool must not keep the replacements in place
+    try:
+        run()
+    finally:
+        TorchFunctionMode.__exit__(mode, None, None, None)
+
+
 def _restore_storage(storage: Any, location: str) -> Any:
     """A project loads its checkpoints itself, which name the GPU of their training or of `map_location`."""
     mode = _find_mode()
@@ -130,16 +179,18 @@ def _call_script(method: Any, /, *args: Any, **kwargs: Any) -> Any:
 class _Patches:
     """Counts the users of the replacements. They cannot stay, because TorchScript compiles only the originals."""
 
-    def __init__(self, replacements: dict[tuple[Any, str], Callable[..., Any]]) -> None:
+    def __init__(self, replacements: Attributes, without_gpu: Attributes) -> None:
+        """`without_gpu` are further replacements for a process that has none. They apply in all its threads."""
         self._replacements = replacements
-        self._originals = {(owner, name): vars(owner)[name] for owner, name in replacements}
+        self._without_gpu = replacements | without_gpu
+        self._originals = {(owner, name): vars(owner)[name] for owner, name in self._without_gpu}
         self._lock = threading.Lock()
         self._users = 0
 
-    def acquire(self) -> None:
+    def acquire(self, *, has_gpu: bool) -> None:
         with self._lock:
             if not self._users:
-                _set_attributes(self._replacements)
+                _set_attributes(self._replacements if has_gpu else self._without_gpu)
             self._users += 1
 
     def release(self) -> None:
@@ -149,21 +200,26 @@ class _Patches:
                 _set_attributes(self._originals)
 
 
-def _set_attributes(functions: dict[tuple[Any, str], Callable[..., Any]]) -> None:
+def _set_attributes(functions: Attributes) -> None:
     for (owner, name), function in functions.items():
         setattr(owner, name, function)
 
 
-_REPLACEMENTS: dict[tuple[Any, str], Callable[..., Any]] = {
+_REPLACEMENTS: Attributes = {
     (torch.overrides, "has_torch_function"): _has_other_override,
     (torch.nn.DataParallel, "forward"): _forward_on_one_device,
     (torch.cuda.device, "__init__"): _select_gpu,
     (torch.autocast, "__init__"): _create_autocast,
     (torch.cuda, "synchronize"): _synchronize,
     (torch.cuda, "set_device"): _set_gpu,
+    (torch.cuda, "current_device"): partial(_describe_cpu, torch.cuda.current_device, 0),
+    (torch.cuda, "get_device_name"): partial(_describe_cpu, torch.cuda.get_device_name, "CPU"),
+    (torch, "Generator"): _Generator,
+    (threading.Thread, "start"): _start_thread,
     (torch.serialization, "default_restore_location"): _restore_storage,
 }
 if _SCRIPT_METHOD is not None:
     _REPLACEMENTS[_SCRIPT_METHOD, "__call__"] = _call_script
     _REPLACEMENTS[torch.jit, "load"] = _load_script
-_PATCHES = _Patches(_REPLACEMENTS)
+_TENSOR_TYPES = [f"{name}Tensor" for name in ("Bool", "Byte", "Char", "Double", "Float", "Int", "Long", "Short")]
+_PATCHES = _Patches(_REPLACEMENTS, {(torch.cuda, name): getattr(torch, name) for name in _TENSOR_TYPES})

@@ -8,8 +8,10 @@ repeated with its tensors in one place. Neither changes a value, except by round
 from __future__ import annotations
 
 import re
+import sys
 import warnings
 from collections.abc import Callable, Iterator
+from types import FrameType
 from typing import IO, Any
 
 import torch
@@ -42,8 +44,12 @@ class PlacementMode(PatchingMode):
     def __torch_function__(self, operator: Operator, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = getattr(operator, "__name__", "")
         kwargs = {key: self._replace(value, is_device=key == "device") for key, value in (kwargs or {}).items()}
+        if kwargs.get("pin_memory") and self.device.type == "cpu":  # it needs a driver
+            kwargs["pin_memory"] = False
         if name in ("to", "type"):
             args = [self._replace(value, is_device=name == "to") for value in args]
+        elif name == "device" and len(args) == 1 and _is_loading_library(sys._getframe(1)):
+            args = [self._replace(args[0], is_device=True)]
         elif name in _HOST_ARGUMENTS and self.device.type != "cpu":
             args = list(args)
             args[_HOST_ARGUMENTS[name]] = args[_HOST_ARGUMENTS[name]].cpu()
@@ -112,6 +118,12 @@ class PlacementMode(PatchingMode):
     def place(self, tensor: Any, device: Any) -> Any:
         """Return a tensor on a device, in the dtype that its own stands for."""
         return tensor.to(device, self._replace(tensor.dtype, is_device=False))
+
+
+def _is_loading_library(caller: FrameType) -> bool:
+    """These libraries query the GPU of a `device_map` to choose kernels. The user's devices stay as written."""
+    package = str(caller.f_globals.get("__name__")).partition(".")[0]
+    return package in ("accelerate", "transformers")
 
 
 def _is_gpu(device: object) -> bool:

@@ -24,6 +24,7 @@ import torch
 
 torch.manual_seed(0)
 network = torch.nn.Linear(2, 64).cuda().eval()
+spare = torch.empty(2**25, device="cuda")  # 128 MiB, which no record reads
 
 
 @torch.no_grad()
@@ -119,6 +120,8 @@ def test_workers_compute_on_their_gpu_and_are_replaced_if_they_lose_it(
         log.write_text("")
         for _ in range(2):  # once for each worker
             assert post_record(url, {"x": [101, 0, 0, 0]}).status_code == 500
+        for _ in range(2):  # the function catches this error
+            assert post_record(url, {"x": [201, 0, 0, 0]}).json()["predictions"] == [[0, 0, 0]]
         served = [post_record(url, record).json()["predictions"][0] for record in outcome["records"]]
     np.testing.assert_allclose(served, outcome["saved"]["results"], atol=1e-6)
     assert set(log.read_text().splitlines()) == {"cuda torch.float16"}
@@ -138,6 +141,7 @@ def test_project_keeps_its_gpu_and_also_verifies_on_a_cpu(tmp_path, gpu_variable
 
     # The check of `save` would hide the stub's Python files, as it does all that a project has imported.
     run(gpu_variables, "save", "../saved", "--predict", "infer:predict", "--data", "records.jsonl", "--no-verify")
+    assert read_gpu_option(tmp_path / "saved")["memoryMib"] > 128 + 64
     for variables, kind in ((gpu_variables, "GPU"), ({}, "CPU")):
         report = json.loads(run(variables, "verify", "../saved/ensemble.yaml", "--output", "json"))
         assert report["devices"][0].startswith(kind)

@@ -51,6 +51,7 @@ def test_gpu_binding_sets_visible_devices_without_importing_torch(with_stub):
     assert count == 1
     assert environment["CUDA_VISIBLE_DEVICES"] == UUID
     assert environment["CUDA_DEVICE_ORDER"] == "PCI_BUS_ID"
+    assert environment["TORCH_DISABLE_NATIVE_JIT"] == "1"
     assert not torch_imported
 
 

@@ -44,7 +44,7 @@ def describe_precisions(models: Sequence[Model]) -> dict[str, str]:
     for model in models:
         precision = choose_precision(model)
         if not precision.full:
-            descriptions[model.name] = f"precision {precision.value}, as on your GPU"
+            descriptions[model.name] = f"precision {precision.value} on a GPU, as on yours; a CPU may compute in FP32"
     return descriptions
 
 

@@ -241,7 +241,7 @@ class RecordRunner:
                 return
             self._session.hold(self._describe_outcome(task, position, outcome))
             position += task.count
-            if self._has_gpu and isinstance(outcome, RecordFailure):
+            if self._has_gpu:  # also after a result, because the function may have caught the error
                 self._session.send_held()
                 check_context()
             if time.monotonic() >= report_time:
