@@ -1,4 +1,7 @@
-"""The answer quality of breadth.py: five folds of a small BERT rate a question and its answer."""
+"""The answer quality of breadth.py: five folds of a small BERT rate a question and its answer.
+
+As a project, it has four folds of a small DeBERTa.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,18 @@ from typing import Any
 
 import numpy as np
 import torch
-from transformers import BertConfig, BertForSequenceClassification, BertTokenizer
+from transformers import (
+    AutoModelForSequenceClassification,
+    AutoTokenizer,
+    BertConfig,
+    BertForSequenceClassification,
+    BertTokenizer,
+    DebertaV2Config,
+)
 
 FOLDS = 5
+DEBERTA_FOLDS = 4
+PROJECT_RECORDS = 532
 MAX_TOKENS = 128
 TARGETS = ("helpful", "plausible", "relevant", "satisfying", "well_written")
 SPECIAL_TOKENS = ("[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]")
@@ -84,3 +96,36 @@ def create_rater() -> AnswerRater:
     torch.manual_seed(0)
     members = {f"fold-{fold}": BertForSequenceClassification(config).eval() for fold in range(FOLDS)}
     return AnswerRater(members, tokenizer)
+
+
+def write_models() -> list[dict[str, Any]]:
+    """See projects.py. The settings of the attention are those of DeBERTa V3."""
+    tokenizer = create_rater().tokenizer
+    tokenizer.save_pretrained("tokenizer")
+    config = DebertaV2Config(
+        vocab_size=len(tokenizer),
+        hidden_size=128,
+        pooler_hidden_size=128,
+        num_hidden_layers=2,
+        num_attention_heads=2,
+        intermediate_size=512,
+        max_position_embeddings=MAX_TOKENS,
+        relative_attention=True,
+        position_buckets=MAX_TOKENS // 2,
+        pos_att_type=["p2c", "c2p"],
+        norm_rel_ebd="layer_norm",
+        share_att_key=True,
+        position_biased_input=False,
+        num_labels=len(TARGETS),
+        initializer_range=0.1,
+    )
+    for fold in range(DEBERTA_FOLDS):
+        AutoModelForSequenceClassification.from_config(config).save_pretrained(f"fold-{fold}")
+    return generate_answers(PROJECT_RECORDS)
+
+
+def load_service() -> AnswerRater:
+    """See projects.py."""
+    names = [f"fold-{fold}" for fold in range(DEBERTA_FOLDS)]
+    members = {name: AutoModelForSequenceClassification.from_pretrained(name).eval() for name in names}
+    return AnswerRater(members, AutoTokenizer.from_pretrained("tokenizer"))

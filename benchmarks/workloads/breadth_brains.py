@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import product
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -16,6 +17,7 @@ SCAN_SHAPE = (16, 24, 24)
 TILE = 16
 STRIDE = 8
 CHANNELS = 4
+PROJECT_RECORDS = 532
 
 
 def generate_scans(count: int) -> list[dict[str, Any]]:
@@ -102,3 +104,19 @@ def create_segmenter() -> Segmenter:
     """Create the folds with seeded random weights."""
     torch.manual_seed(0)
     return Segmenter({f"fold-{fold}": UNet().eval() for fold in range(FOLDS)})
+
+
+def write_models() -> list[dict[str, Any]]:
+    """See projects.py."""
+    for name, network in create_segmenter().members.items():
+        torch.save(network.state_dict(), f"{name}.pt")
+    return generate_scans(PROJECT_RECORDS)
+
+
+def load_service() -> Segmenter:
+    """See projects.py."""
+    members = {}
+    for path in sorted(Path().glob("*.pt")):
+        members[path.stem] = UNet().eval()
+        members[path.stem].load_state_dict(torch.load(path))
+    return Segmenter(members)

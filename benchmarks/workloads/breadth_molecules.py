@@ -1,4 +1,7 @@
-"""The molecular energies of breadth.py: neural potentials, whose forces are gradients across the models' calls."""
+"""The molecular energies of breadth.py: neural potentials, whose forces are gradients across the models' calls.
+
+As a project, it returns only energies, from one module around all potentials.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ SHELLS = 16
 CUTOFF_ANGSTROMS = 5.2
 SHARPNESS = 16
 ATOM_COUNTS = (6, 25)
+PROJECT_RECORDS = 532
 
 
 def generate_molecules(count: int) -> list[dict[str, Any]]:
@@ -84,3 +88,44 @@ def create_calculator() -> Calculator:
     """Create the potentials with seeded random weights."""
     torch.manual_seed(0)
     return Calculator({f"potential-{index}": Potential().eval() for index in range(POTENTIALS)})
+
+
+class EnergyModel(nn.Module):
+    """Computes the descriptors, and the energy of each potential."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.potentials = nn.ModuleList(Potential() for _ in range(POTENTIALS))
+
+    def forward(self, species: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
+        """Return the energies, with the shape (potentials,)."""
+        descriptors = compute_descriptors(species, positions)
+        return torch.cat([potential(species, descriptors) for potential in self.potentials])
+
+
+@dataclass(frozen=True)
+class EnergyCalculator:
+    """The service around that module."""
+
+    model: EnergyModel
+
+    @torch.no_grad()
+    def predict(self, molecule: dict[str, Any]) -> dict[str, Any]:
+        """Return the mean energy, and its standard deviation among the potentials."""
+        species = torch.tensor([ELEMENTS.index(symbol) for symbol in molecule["symbols"]])
+        energies = self.model(species, torch.tensor(molecule["positions"]))
+        return {"energy": energies.mean().item(), "uncertainty": energies.std().item()}
+
+
+def write_models() -> list[dict[str, Any]]:
+    """See projects.py."""
+    torch.manual_seed(0)
+    torch.save(EnergyModel().state_dict(), "potentials.pt")
+    return generate_molecules(PROJECT_RECORDS)
+
+
+def load_service() -> EnergyCalculator:
+    """See projects.py."""
+    model = EnergyModel().eval()
+    model.load_state_dict(torch.load("potentials.pt"))
+    return EnergyCalculator(model)

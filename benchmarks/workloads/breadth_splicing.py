@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,7 @@ DILATIONS = (1, 1, 4)
 FLANK = 50
 """The bases at each end of a sequence, which only give context to the scored ones."""
 LENGTH = 201
+PROJECT_RECORDS = 532
 
 
 def generate_variants(count: int) -> list[dict[str, Any]]:
@@ -101,4 +103,20 @@ def create_scorer() -> VariantScorer:
     for tissue in TISSUES:
         for replicate in range(REPLICATES):
             members[f"{tissue}-{replicate}"] = SpliceNetwork().eval()
+    return VariantScorer(members)
+
+
+def write_models() -> list[dict[str, Any]]:
+    """See projects.py."""
+    for name, network in create_scorer().members.items():
+        torch.save(network.state_dict(), f"{name}.pt")
+    return generate_variants(PROJECT_RECORDS)
+
+
+def load_service() -> VariantScorer:
+    """See projects.py."""
+    members = {}
+    for path in sorted(Path().glob("*.pt")):
+        members[path.stem] = SpliceNetwork().eval()
+        members[path.stem].load_state_dict(torch.load(path))
     return VariantScorer(members)
