@@ -8,7 +8,9 @@ from dataclasses import dataclass, field, replace
 
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import (
+    GPU,
     find_sharing_strategy,
+    get_resource_name,
     is_slot,
     list_gpu_resources,
     offer_labelled_gpus,
@@ -42,6 +44,7 @@ _CONFLICTING_SOURCES = (
     "both a DRA driver and a device plugin offer this node's GPUs, and neither sees the other's allocations; "
     "run only one of them on a node"
 )
+NOT_OFFERED = "GPUs are not offered to new pods at present"
 KARPENTER_POOL = "karpenter.sh/nodepool"
 
 
@@ -103,6 +106,8 @@ def build_inventory(
         if name in static_nodes:
             source = InventorySource.STATIC
             offer = offer_static_gpus(static_nodes[name], usage.sum_firm_requests(), held_gpus, reserve_bytes)
+            if record.allocatable.get(GPU) == 0:  # the device plugin is down
+                offer = _close_gpus(offer, {device.name for device in offer.devices})
         else:
             if usage.preemptible and _has_shared_gpus(record):
                 usage.preemptible.clear()  # kube-scheduler preempts nothing while a shared GPU has slots left
@@ -302,11 +307,27 @@ def _add_held_gpus(offer: GpuOffer, kept: Collection[Device]) -> GpuOffer:
             missing[device.name] = device
     if not missing:
         return offer
+    overcommitted_resources = set()
     for device in missing.values():
+        if device.uuid is not None or device.name in there:
+            continue
         others = (d for d in offer.devices if d.name in there and d.name not in ours and d.uuid is None)
         alike = (d.name for d in others if d.type == device.type)
-        spare = next(alike, None) if device.uuid is None and device.name not in there else None
+        spare = next(alike, None)
         if spare is not None:
             del there[spare]
+        else:
+            overcommitted_resources.add(get_resource_name(device))
     devices = tuple(device for _, device in sorted((there | missing).items()))
-    return replace(offer, devices=devices, closed=offer.closed.union(missing))
+
+    # kube-scheduler only counts such GPUs. While pods hold more than are allocatable, stopping one frees none.
+    anonymous = (device for device in devices if device.uuid is None)
+    overcommitted = {device.name for device in anonymous if get_resource_name(device) in overcommitted_resources}
+    return _close_gpus(replace(offer, devices=devices), overcommitted.union(missing))
+
+
+def _close_gpus(offer: GpuOffer, names: set[str]) -> GpuOffer:
+    if not names:
+        return offer
+    note = f"{len(names)} of its {NOT_OFFERED}"
+    return replace(offer, closed=offer.closed | names, notes=(*offer.notes, note))

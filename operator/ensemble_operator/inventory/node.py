@@ -207,4 +207,4 @@ class GpuOffer:
     barred: frozenset[str] = frozenset()
     """The names of GPUs that their current holders lose, because others use them or a taint evicts."""
     closed: frozenset[str] = frozenset()
-    """The names of GPUs that keep their current pods, but accept no further share."""
+    """The names of GPUs that keep their current pods, but that no new pod could get, even after those have stopped."""

@@ -270,11 +270,11 @@ class Ledger:
         limits = [max(0, left - millis) // gpu_millis] if gpu_millis else []
         if DeviceKind.GPU in constraints.kinds:
             gpus, kinds = self._gpus[node], self._kinds[node]
-            if occupants := self.nodes[node].occupants:
-                blocked: set[str] = set()
-                for occupant in occupants:
-                    if not constraints.can_preempt(occupant):
-                        blocked.update(occupant.devices)
+            blocked = self.nodes[node].closed_gpus
+            for occupant in self.nodes[node].occupants:
+                if not constraints.can_preempt(occupant):
+                    blocked = blocked.union(occupant.devices)
+            if blocked:
                 kinds = _count_by_class(device for name, device in gpus.items() if name not in blocked)
             unsupported = constraints.explain_unsupported_gpus(self.nodes[node])
             for kind, count in kinds.items():
@@ -349,7 +349,9 @@ class Ledger:
                 own, cores = self.nodes[node], constraints.cores_per_device
                 picked += build_cpu_devices(own, cores, free_millis=count * cores * MILLIS, held=held)
             else:
-                alike = (device for device in self._gpus[node].values() if device_class(device) == kind)
+                closed = self.nodes[node].closed_gpus
+                offered = (device for name, device in self._gpus[node].items() if name not in closed)
+                alike = (device for device in offered if device_class(device) == kind)
                 picked += sorted(alike, key=self._rank_gpu)[:count]
         return picked
 

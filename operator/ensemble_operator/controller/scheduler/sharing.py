@@ -209,7 +209,7 @@ def _list_free_gpus(request: DeviceRequest, ledger: Ledger) -> Iterator[Device]:
             if kind.pinnable or kind.slots:
                 wanted[kind] = 1
         for gpu in ledger.pick(node, wanted, request.constraints):
-            if (gpu.driver is not None or gpu.slots) and gpu.name not in ledger.nodes[node].closed_gpus:
+            if gpu.driver is not None or gpu.slots:
                 yield gpu
 
 

@@ -12,6 +12,7 @@ from ensemble_operator.controller.decision import Shortfall
 from ensemble_operator.controller.scheduler.ledger import DeviceClass, Ledger, Offer
 from ensemble_operator.controller.scheduler.placement import HostMemoryError
 from ensemble_operator.controller.scheduler.request import DeviceRequest
+from ensemble_operator.inventory.builder import NOT_OFFERED
 from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
@@ -144,6 +145,8 @@ def _choose_remedy(constraints: NodeConstraints, exclusions: Container[str], not
     remedies = [remedy for word, remedy in _EXCLUSION_REMEDIES.items() if word in exclusions]
     if any(MISSING_LABELS in note for note in notes):
         remedies.append(LABELS_REMEDY)
+    if any(NOT_OFFERED in note for note in notes):
+        remedies.append("check the node's device plugin or DRA driver")
     return "; or ".join(remedies)
 
 

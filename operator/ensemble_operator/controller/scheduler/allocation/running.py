@@ -18,8 +18,9 @@ from ensemble_operator.controller.scheduler.placement import (
 )
 from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement
 from ensemble_operator.controller.scheduler.sharing import get_share, keep_share, place_share, update_share
-from ensemble_operator.inventory.constraints import explain_unschedulable, must_leave
+from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable, must_leave
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.node import Node
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
 
@@ -149,10 +150,17 @@ def plan_surge(
 
 
 def _can_run(free: Ledger, request: DeviceRequest, index: int, held: Replica, placed: ReplicaPlacement) -> bool:
-    """Return whether the placement needs no new pod on an unschedulable node."""
-    is_closed = has_cpu_pod_on_gpu_node(request, free, placed) or any(
-        explain_unschedulable(free.nodes[node], request.constraints) is not None for node in placed.nodes
-    )
-    if not is_closed:
+    """Return whether the placement needs no new pod, or a new pod could start on its devices once they are free."""
+    keeps_pods = index not in request.holdings.starting and placed.running.items() <= held.running.items()
+    if keeps_pods:
         return True
-    return index not in request.holdings.starting and placed.running.items() <= held.running.items()
+    if has_cpu_pod_on_gpu_node(request, free, placed):
+        return False
+    return all(_accepts_new_pod(free.nodes[device.node], device, request.constraints) for device in placed.devices)
+
+
+def _accepts_new_pod(node: Node, device: Device, constraints: NodeConstraints) -> bool:
+    if explain_unschedulable(node, constraints) is not None:
+        return False
+    _, name = device.gpu_slot
+    return name not in node.closed_gpus and device.type not in constraints.explain_unsupported_gpus(node)
