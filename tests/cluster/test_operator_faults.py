@@ -129,7 +129,8 @@ def test_a_restart_restarts_no_pod_and_writes_nothing(space: Space, operator: Op
     operator.idle(3.0)
 
     assert uids(space) == before
-    writes = [r for r in space.plane.requests("admin", mark) if r.verb not in ("get", "list", "watch")]
+    requests = [r for r in space.plane.requests("admin", mark) if not r.is_dry_run]
+    writes = [r for r in requests if r.verb not in ("get", "list", "watch")]
     assert not [w for w in writes if w.resource != "leases"]  # those are the nodes' own, which KWOK renews
     space.clear()
 

@@ -44,9 +44,9 @@ class Cluster:
     async def find_by_name(self, *_: object) -> None:
         return None
 
-    async def apply(self, body: Body, **_: object) -> Body:
-        self.record_request("apply", body["kind"])
-        return self.store(body)
+    async def apply(self, body: Body, *, dry_run: bool = False, **_: object) -> Body:
+        self.record_request("dry run" if dry_run else "apply", body["kind"])
+        return body if dry_run else self.store(body)
 
     async def patch(self, resource: Resource, namespace: str, name: str, uid: str, fields: Body) -> Body | None:
         """Patch the labels of an object, which is all that these tests need."""

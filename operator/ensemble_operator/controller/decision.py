@@ -19,7 +19,7 @@ from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
 from ensemble_operator.api.status import FaultReason
 from ensemble_operator.controller.kube.records import EnsembleRecord, PodRecord, ProfileRecord, SpecRevisionRecord
 from ensemble_operator.controller.policy.autoscaling import ScalingOptions
-from ensemble_operator.inventory.constraints import VolumeRecord
+from ensemble_operator.inventory.constraints import Admission, VolumeRecord
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import NodeRecord
 from ensemble_operator.inventory.prices import NodePrices
@@ -128,6 +128,8 @@ class ClusterState:
     """UIDs of the pods that are still terminating after their deadline."""
     pool_shapes: str = ""
     """The persisted `ClusterOverview.pool_shapes`."""
+    admissions: Mapping[tuple[str, str], Admission] = field(default_factory=dict)
+    """By ensemble UID and `make_admission_key`, for its desired and its last good spec."""
 
 
 class ClusterIndex:

@@ -1,10 +1,13 @@
-"""Decides on which nodes an ensemble's pods may run, by selectors, affinity, taints and volumes."""
+"""Decides on which nodes an ensemble's pods may run, by selectors, affinity, taints, volumes and admission."""
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
+
+from pydantic import ValidationError
 
 from ensemble_operator.api.placement import NodeSelectorTerm, PreferredNodes, Spot, Toleration, TolerationOperator
 from ensemble_operator.inventory.gpu_labels import GPU
@@ -26,14 +29,15 @@ _SINGLE_NODE_MODES = {"ReadWriteOnce", "ReadWriteOncePod"}
 
 @dataclass(frozen=True, slots=True)
 class NodeAffinity:
-    """The nodes from which a volume is accessible: those that match all expressions of any term."""
+    """The nodes that a volume or an admitted pod is restricted to: those that match all expressions of any term."""
 
-    volume: str
+    name: str
+    """The volume's name, or a description of the terms."""
     terms: tuple[tuple[tuple[Expression, ...], tuple[Expression, ...]], ...]
     """The `matchExpressions` and `matchFields` of each term."""
 
     def includes(self, name: str, labels: Mapping[str, str], *, to_come: bool = False) -> bool:
-        """Return whether the volume is accessible from a node.
+        """Return whether a node matches.
 
         Args:
             labels: The node's labels. For a planned node, labels that are unknown are assumed to match.
@@ -75,12 +79,66 @@ def parse_volume(body: Mapping[str, Any]) -> VolumeRecord | None:
     if not claim or not (required or one_node):
         return None
     name = body["metadata"]["name"]
+    reach = _parse_node_selector(name, required) if required else None
+    return VolumeRecord(claim.get("namespace") or "", claim["name"], name, reach, one_node)
+
+
+@dataclass(frozen=True, slots=True)
+class AdmittedPod:
+    """What decides the nodes of a pod besides its ensemble's spec, once the API server has admitted it."""
+
+    affinities: tuple[NodeAffinity, ...] = ()
+    """The node selector and the required node affinity that admission has added."""
+    tolerations: tuple[Toleration, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Admission:
+    """The result of admission for an ensemble's pods. Policies often treat pods with GPUs differently."""
+
+    cpu: AdmittedPod = AdmittedPod()
+    gpu: AdmittedPod = AdmittedPod()
+
+
+def parse_admitted_pod(sent: Mapping[str, Any], admitted: Mapping[str, Any]) -> AdmittedPod:
+    """Compare the spec of a pod with the spec that the API server has returned for it."""
+    affinities = []
+    added_labels = (admitted.get("nodeSelector") or {}).items() - (sent.get("nodeSelector") or {}).items()
+    if added_labels:
+        selector = sorted(added_labels)
+        description = ",".join(f"{key}={value}" for key, value in selector)
+        expressions = tuple((key, "In", (value,)) for key, value in selector)
+        affinities.append(NodeAffinity(f"the node selector {description}", ((expressions, ()),)))
+    required = _get_required_affinity(admitted)
+    if required and required != _get_required_affinity(sent):
+        affinities.append(_parse_node_selector(f"the node affinity {_describe_terms(required)}", required))
+
+    tolerations = []
+    for toleration in admitted.get("tolerations") or ():
+        with suppress(ValidationError):  # an operator that only a later Kubernetes has
+            tolerations.append(Toleration.model_validate({key: x for key, x in toleration.items() if x != ""}))
+    return AdmittedPod(tuple(affinities), tuple(tolerations))
+
+
+def _get_required_affinity(pod_spec: Mapping[str, Any]) -> Mapping[str, Any]:
+    node_affinity = (pod_spec.get("affinity") or {}).get("nodeAffinity") or {}
+    return node_affinity.get("requiredDuringSchedulingIgnoredDuringExecution") or {}
+
+
+def _describe_terms(selector: Mapping[str, Any]) -> str:
+    terms = []
+    for by_label, by_field in _parse_node_selector("", selector).terms:
+        rules = (" ".join((key, operator, *values)) for key, operator, values in (*by_label, *by_field))
+        terms.append(" and ".join(rules))
+    return ", or ".join(terms)
+
+
+def _parse_node_selector(name: str, selector: Mapping[str, Any]) -> NodeAffinity:
     terms = tuple(
         (_parse_expressions(term.get("matchExpressions")), _parse_expressions(term.get("matchFields")))
-        for term in (required or {}).get("nodeSelectorTerms") or ()
+        for term in selector.get("nodeSelectorTerms") or ()
     )
-    reach = NodeAffinity(name, terms) if required else None
-    return VolumeRecord(claim.get("namespace") or "", claim["name"], name, reach, one_node)
+    return NodeAffinity(name, terms)
 
 
 def _parse_expressions(found: Iterable[Mapping[str, Any]] | None) -> tuple[Expression, ...]:
@@ -151,6 +209,7 @@ class NodeConstraints:
     """Whether any member may run on a GPU. Otherwise the taint nvidia.com/gpu counts like any other."""
     has_cuda: bool = True
     """Whether its image can use any GPU."""
+    admission: Admission = Admission()
 
     @property
     def key(self) -> Hashable:
@@ -158,7 +217,7 @@ class NodeConstraints:
         selector = tuple(sorted(self.node_selector.items()))
         asked = self.kinds, self.cores_per_device, self.tolerations, selector, self.pinned, self.spot, self.sharing
         quotas = tuple(sorted(self.gpu_quotas.items())), self.millis
-        nodes = self.required, self.can_use_gpus, self.has_cuda
+        nodes = self.required, self.can_use_gpus, self.has_cuda, self.admission
         return *asked, self.volumes, quotas, self.priority, self.frameworks, self.gpu_images, nodes
 
     def matches_affinity(self, node: Node) -> bool:
@@ -170,15 +229,31 @@ class NodeConstraints:
         return sum(term.weight for term in self.preferred if _matches_term(node, term.preference))
 
     def requires_gpu(self, node: Node) -> bool:
-        """Return whether a node's taints admit only those of the ensemble's pods that have a GPU."""
-        return any(taint.key == GPU and _is_blocking(taint, self.tolerations) for taint in node.taints)
+        """Return whether a node accepts only those of the ensemble's pods that have a GPU."""
+        rejects_cpu_pods = self.explain_rejection(node, has_gpu=False) is not None
+        return rejects_cpu_pods and self.explain_rejection(node, has_gpu=True) is None
+
+    def explain_rejection(self, node: Node, *, has_gpu: bool) -> str | None:
+        """Return why admission or a taint keeps a pod with or without a GPU off a node, or None."""
+        pod = self.admission.gpu if has_gpu else self.admission.cpu
+        for affinity in pod.affinities:
+            if not affinity.includes(node.name, node.labels, to_come=node.pool is not None):
+                return f"NotAdmitted: admission gives its pods {affinity.name}"
+        for taint in node.taints:
+            if not (taint.key == GPU and has_gpu) and _is_blocking(taint, self.tolerations + pod.tolerations):
+                return f"Tainted: {taint}"
+        return None
 
     def explain_unsupported_gpus(self, node: Node) -> dict[str, str]:
-        """Return the reason for each GPU type of a node on which no image can run the ensemble's members."""
+        """Return the reason for each GPU type of a node that no image supports, or that admission rules out."""
         if DeviceKind.GPU in self.kinds and self.can_use_gpus and not self.has_cuda:
             return {kind: f"placement.imageVariant 'onnx' has no CUDA for its {kind}" for kind in node.gpu_platforms}
         if DeviceKind.GPU not in self.kinds:
             return {}
+        if self.can_use_gpus and (rejection := self.explain_rejection(node, has_gpu=True)):
+            is_only_for_gpus = self.explain_rejection(node, has_gpu=False) is None
+            if is_only_for_gpus:
+                return dict.fromkeys(node.gpu_platforms, rejection)
         reasons = {}
         for gpu_type, platform in node.gpu_platforms.items():
             if reason := explain_unsupported_gpu(gpu_type, platform, self.frameworks, self.gpu_images):
@@ -211,11 +286,12 @@ def explain_unschedulable(node: Node, terms: NodeConstraints) -> str | None:
         return f"Spot: spec.placement.spot is {terms.spot}, and it is {'a' if node.spot else 'not a'} spot node"
     for reach in terms.volumes:
         if not reach.includes(node.name, node.labels, to_come=node.pool is not None):
-            return f"VolumeElsewhere: volume {reach.volume} is not accessible from it"
-    for taint in node.taints:
-        if not (taint.key == GPU and terms.can_use_gpus) and _is_blocking(taint, terms.tolerations):
-            return f"Tainted: {taint}"
-    return None
+            return f"VolumeElsewhere: volume {reach.name} is not accessible from it"
+    rejection = terms.explain_rejection(node, has_gpu=terms.can_use_gpus)
+    if rejection is None or DeviceKind.CPU not in terms.kinds:
+        return rejection
+    accepts_cpu_pods = terms.explain_rejection(node, has_gpu=False) is None
+    return None if accepts_cpu_pods else rejection
 
 
 def must_leave(node: Node, terms: NodeConstraints, *, chosen: bool = False, running: bool = False) -> bool:
@@ -234,7 +310,8 @@ def must_leave(node: Node, terms: NodeConstraints, *, chosen: bool = False, runn
     # All pods of earlier releases tolerate the GPU taint. Kubernetes evicts the others.
     ignored = (GPU, *_READINESS_TAINTS) if running else (GPU,)
     evicting = (taint for taint in node.taints if taint.effect == "NoExecute" and taint.key not in ignored)
-    return any(not _is_tolerated(taint, terms.tolerations, temporarily=running) for taint in evicting)
+    tolerations = terms.tolerations + terms.admission.gpu.tolerations + terms.admission.cpu.tolerations
+    return any(not _is_tolerated(taint, tolerations, temporarily=running) for taint in evicting)
 
 
 _REMOVAL_TAINTS = frozenset(

@@ -1,4 +1,8 @@
-"""Builds the preflight pod of a serving pod: it has the same image, Secrets and files, but no devices and no server."""
+"""Builds the pods that stand in for a serving pod, to find out how it would fare.
+
+The preflight pod has the same image, Secrets and files, but no devices and no server. The admission pod is only ever
+created in a dry run. Both request as little as possible, so that they fit a full quota.
+"""
 
 from __future__ import annotations
 
@@ -7,13 +11,16 @@ from copy import deepcopy
 from urllib.parse import unquote, urlsplit
 
 from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.placement import Spot
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.unpinned import is_unscheduled
 from ensemble_operator.manifests import labels, model_volumes
 from ensemble_operator.manifests.node_selection import build_node_selection
 from ensemble_operator.manifests.objects import Object, Owner, append_suffix, hash_json
+from ensemble_operator.manifests.pod import Workload, add_serving_settings, build_pod
 from ensemble_operator.manifests.resource_limits import CPU, MEMORY, ResourceLimits
-from ensemble_operator.manifests.resources import MIB, format_cpu
+from ensemble_operator.manifests.resources import MIB, Resources, format_cpu
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.config import DeviceKind
 
@@ -45,6 +52,34 @@ def build_preflight_pod(owner: Owner, spec: EnsembleSpec, pod: Object, device: D
     pod_labels[labels.CONFIG] = pod["metadata"]["labels"][labels.CONFIG]
     metadata = owner.metadata(name, pod_labels, dict(spec.placement.annotations))
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod_spec}
+
+
+def make_admission_key(spec: EnsembleSpec) -> str:
+    """Return a text that is equal for specs whose pods admission treats alike."""
+    return f"{spec.can_use_gpus} {spec.placement.model_dump_json(exclude_defaults=True)}"
+
+
+def build_admission_pod(owner: Owner, spec: EnsembleSpec, settings: PodSettings, *, has_gpu: bool) -> Object:
+    """Build a pod with all that the spec says about its serving pods, and nothing of their plan."""
+    name = append_suffix(owner.name, "-admission")
+    workload = Workload(
+        node=None,
+        devices=[Device("", "", DeviceKind.CPU, "", 0)],
+        resources=Resources(0, 0, MIB, gpus=(), exclusive=False),
+        image=spec.placement.image or settings.images[settings.select_variant(spec, ())],
+        command=["--version"],
+        config_map=name,
+        tolerates_gpu_nodes=has_gpu,
+    )
+    # The planner knows which nodes are spot nodes, also those without a label.
+    template = build_pod(workload, spec.placement.model_copy(update={"spot": Spot.ALLOWED}), settings)
+    (container,) = template.spec["containers"]
+    _reduce_container(container, settings.rules)
+    add_serving_settings(template.spec, spec.serving)
+    if has_gpu:
+        for amounts in container["resources"].values():
+            amounts[GPU] = "1"
+    return template.to_pod(owner.metadata(name, labels.build_common_labels(owner.name)) | {"annotations": {}})
 
 
 def _reduce_container(container: Object, rules: ResourceLimits) -> None:

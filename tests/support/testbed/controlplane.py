@@ -40,6 +40,7 @@ class Request:
     name: str
     code: int
     message: str
+    is_dry_run: bool
 
 
 @dataclass(frozen=True)
@@ -283,7 +284,7 @@ class ControlPlane(Access):
             f"--token-auth-file={folder / 'tokens.csv'}",
             "--authorization-mode=Node,RBAC",
             # OpenShift enables the second plugin, with which setting an owner needs further RBAC permissions.
-            "--enable-admission-plugins=NodeRestriction,OwnerReferencesPermissionEnforcement",
+            "--enable-admission-plugins=NodeRestriction,OwnerReferencesPermissionEnforcement,PodNodeSelector",
             f"--service-cluster-ip-range={options.services}",
             "--service-account-issuer=https://kubernetes.default.svc",
             f"--service-account-key-file={folder / 'service-accounts.key'}",
@@ -337,4 +338,5 @@ def _request(event: Mapping[str, Any]) -> Request:
         name=target.get("name", ""),
         code=event.get("responseStatus", {}).get("code", 0),
         message=event.get("responseStatus", {}).get("message", ""),
+        is_dry_run="dryRun=All" in event["requestURI"],
     )

@@ -59,10 +59,14 @@ class ObjectWriter:
             self._applied[resource, meta["namespace"], meta["name"]] = content_hash(result)
         self._on_change()
 
+    async def dry_run(self, body: Body) -> Body:
+        """Return an object as the API server would admit it."""
+        return await self._kube.apply(body, dry_run=True)
+
     async def check_admission(self, pod: dict[str, Any]) -> None:
         """Create a pod in a dry run. A quota error passes, because the quota still counts the pod that it replaces."""
         try:
-            await self._kube.apply(pod, dry_run=True)
+            await self.dry_run(pod)
         except KubeError as error:
             if not is_quota_error(str(error)):
                 raise

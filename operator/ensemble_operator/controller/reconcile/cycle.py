@@ -34,6 +34,7 @@ from ensemble_operator.controller.profiling import (
     build_nominated_objects,
     list_profiling_requests,
 )
+from ensemble_operator.controller.reconcile.admission import AdmissionProber
 from ensemble_operator.controller.reconcile.context import Context
 from ensemble_operator.controller.reconcile.ensembles import EnsembleSyncer
 from ensemble_operator.controller.reconcile.inventory_store import InventoryStore
@@ -73,6 +74,7 @@ class CycleRunner:
         self.ensembles = EnsembleSyncer(context, memory)
         self._inventory = InventoryStore(context)
         self._new_nodes = NewNodeReader(context)
+        self._admission = AdmissionProber(context, scope)
         self._warnings = PodWarnings(context)
         self._profiling_errors = ProfilingErrors()
         self._profiling = ProfilingManager()
@@ -95,6 +97,7 @@ class CycleRunner:
 
         # 1. Observe.
         await adopt_orphans(context, self._scope)
+        await self._admission.refresh()
         await self._new_nodes.refresh_nodes()
         state = self._collect_state(self._started)
 
@@ -129,6 +132,7 @@ class CycleRunner:
             context.trigger()
         self._is_first = False
         self._prune()
+        self._admission.schedule(snapshots)
         await self._warnings.refresh()
         await self._inventory.store_pool_shapes(result.overview.pool_shapes)
         self._memory.prices = result.overview.prices
@@ -141,7 +145,7 @@ class CycleRunner:
         """Return the earliest deadline that the last cycle may not have handled, or infinity. It may have passed."""
         deadlines = (progress.due for progress in self._memory.ensembles.values() if progress.due > self._started)
         retries = (backoff.next_due() for backoff in self._list_backoffs())
-        timers = (self._memory.faults, self._warnings, self._profiling_errors)
+        timers = (self._memory.faults, self._warnings, self._profiling_errors, self._admission)
         return min(*(timer.next_due() for timer in timers), *retries, *deadlines)
 
     def _list_backoffs(self) -> tuple[Backoff[Any], ...]:
@@ -189,6 +193,7 @@ class CycleRunner:
             traffic={uid: report.rate for uid, report in memory.scaling.items() if report.rate is not None},
             peak_rates=memory.list_peak_rates(now),
             pool_shapes=self._inventory.read_pool_shapes(),
+            admissions=self._admission.list_results(),
         )
 
     async def _run_preemptions(self, snapshots: list[EnsembleSnapshot], budget: DeletionBudget) -> None:

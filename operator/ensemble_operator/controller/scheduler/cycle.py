@@ -141,6 +141,7 @@ from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
 from ensemble_operator.inventory.unpinned import ANY_NODE
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
 from ensemble_operator.manifests.prediction_log import list_log_claims
+from ensemble_operator.manifests.preflight import make_admission_key
 from ensemble_operator.manifests.revision import SpecRevision
 from ensemble_operator.planner import Problem
 from ensemble_operator.profiles.table import ProfileTable
@@ -893,12 +894,15 @@ class _SchedulingCycle:
             if volume := self._cluster.volumes.get((namespace, claim)):
                 volumes.append(volume)
         reaches = [volume.reach for volume in volumes if volume.reach is not None]
-        pods = self._pods.by_owner[self._cluster.state.ensembles[key].uid]
+        uid = self._cluster.state.ensembles[key].uid
+        pods = self._pods.by_owner[uid]
         ready_nodes = sorted(_collect_nodes(pod for pod in pods if pod.is_available))
         if ready_nodes:  # a single-node volume is attached there already
             reaches += [restrict_to_nodes(volume.name, ready_nodes) for volume in volumes if volume.one_node]
         constraints, priority_class = build_constraints(spec, tuple(reaches)), self._ranker.get_priority_class(spec)
         constraints = replace(constraints, gpu_images=list_usable_builds(spec.placement, self._scheduler.gpu_images))
+        if admission := self._cluster.state.admissions.get((uid, make_admission_key(spec))):
+            constraints = replace(constraints, admission=admission)
         preempts = priority_class.preempts and priority_class.value > self._lowest_occupant
         if preempts and DeviceKind.GPU in constraints.kinds:
             return replace(constraints, priority=priority_class.value)

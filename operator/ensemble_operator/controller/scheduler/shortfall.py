@@ -28,6 +28,7 @@ _MAX_NOTES = 3
 _EXCLUSION_REMEDIES = {
     "Tainted": "add the taint to spec.placement.tolerations",
     "NotSelected": "correct spec.placement.nodeSelector or affinity, or add a node that matches",
+    "NotAdmitted": "add a node that matches, or change the namespace's policy or the RuntimeClass that adds this rule",
 }
 _HOST_CPU_NOTE = "each GPU also needs one host core in a pod with CPU devices, and half a core in other pods"
 
