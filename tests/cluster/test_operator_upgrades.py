@@ -12,10 +12,12 @@ from pathlib import Path
 import pytest
 import yaml
 
+from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.manifests.transforms import get_transform_key
 from support.releases import PREVIOUS_RELEASE, extract_release
 from support.testbed.history import Recording, count_fewest_endpoints, get_ready_endpoints
 from support.testbed.kwok import Kwok, gpu_node
-from support.testbed.operating import ENSEMBLES, Operator, Space, ensemble, is_ready
+from support.testbed.operating import ENSEMBLES, Operator, Space, ensemble, is_ready, profile
 from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
@@ -44,7 +46,7 @@ def running(space: Space, source: Path, crds: Path, monkeypatch: pytest.MonkeyPa
     space.plane.install_crds(crds)
     monkeypatch.setenv("PYTHONPATH", f"{source / 'operator'}:{source / 'runtime'}")
 
-    with Operator(space.plane) as operator:
+    with Operator(space.plane, allow_custom_code="true") as operator:
         # The first cycle deletes no pod, so only a later one shows that the operator keeps them.
         wait_for(lambda: count_cycles(operator) > 0, "the first reconcile cycle")
         reconcile_ensembles(space)
@@ -99,6 +101,30 @@ def test_upgrade_and_downgrade_keep_all_endpoints(
     assert {pod["metadata"]["uid"]: pod["metadata"]["labels"] for pod in space.items("pods")} == labels
 
 
+def apply_project(space: Space) -> None:
+    """Apply an ensemble whose saved function takes much longer than its members, and the function's profile."""
+    options = {
+        "inputs": [{"name": "numbers", "datatype": "FP64", "shape": [2], "columns": ["a", "b"]}],
+        "outputs": [{"name": "estimate", "datatype": "FP64", "shape": []}],
+        "predict": True,
+    }
+    files = {"functions": {"uri": "https://models/functions.zip", "sha256": "f" * 64}}
+    body = ensemble(
+        "project",
+        space.namespace,
+        devices={"kinds": ["CPU"]},
+        transforms=[{"type": "Functions", "allowCode": True, "files": files, "options": options}],
+        combination={"rule": "Transform", "predictions": "Values"},
+    )
+    for member in body["spec"]["members"]:
+        del member["deviceKinds"]
+    measured = profile("functions", space.namespace, "cpu-1", seconds=0.02, memory_mib=100)
+    measured["spec"]["model"]["sha256"] = get_transform_key(EnsembleSpec.model_validate(body["spec"]))[0]
+    measured["spec"]["transform"] = {"rowsPerItem": 1, "itemBytes": 24}
+    space.plane.admin.apply(measured)
+    space.plane.admin.apply(body)
+
+
 def test_upgrade_from_the_previous_release_keeps_cpu_pods(
     space: Space, previous: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -111,6 +137,10 @@ def test_upgrade_from_the_previous_release_keeps_cpu_pods(
                 del member["deviceKinds"]
             space.plane.admin.apply(body)
             pods |= wait_for_ready_pods(space, name, replicas)
+        apply_project(space)
+        pods |= wait_for_ready_pods(space, "project", 1)
+    (project,) = space.pods("project")
+    assert int(project["spec"]["containers"][0]["resources"]["requests"]["cpu"]) > 2, "today's default is smaller"
 
     for version in (ROOT, previous):
         with running(space, version, version / "crds", monkeypatch):

@@ -219,9 +219,10 @@ def has_modest_default(history: Iterable[SpecRevisionRecord], pods: Iterable[Ado
 
 
 def describe_default_size(demand: Demand) -> str | None:
-    """Return how to get larger CPU replicas, if the default gives them fewer devices than they have members."""
+    """Return how to get larger CPU replicas, if their members or transforms could use more than the default."""
     limit = demand.default_cpu_devices
-    if not 0 < limit < len(demand.spec.members):
+    could_use_more = limit < len(demand.spec.members) or bool(demand.spec.transforms)
+    if not limit or not could_use_more:
         return None
     return f"a replica takes up to {limit} CPU devices by default; set spec.devices.max for more"
 

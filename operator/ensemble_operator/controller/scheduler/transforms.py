@@ -95,6 +95,10 @@ def assign_transform_cores(
         if all(device.kind is DeviceKind.CPU for device in problem.devices):
             devices = min(devices, demand.default_cpu_devices or devices)
         cores = _choose_cores(problem, devices, usable, held)
+        if demand.default_cpu_devices and not stage.has_fixed_workers and _is_on_cpus(problem):
+            # The default size covers the whole replica. The transforms share the members' cores, and get the rest.
+            spare_devices = max(0, demand.default_cpu_devices - devices)
+            cores = min(cores, spare_devices * demand.constraints.cores_per_device)
         if demand.constraints.millis is not None and not stage.has_fixed_workers:
             cores = min(cores, _count_quota_cores(demand, problem, devices, pods))
     return replace(problem, transform=replace(stage, cores=cores))
@@ -132,12 +136,18 @@ def _choose_cores(problem: Problem, devices: int, nodes: Sequence[Node], held: i
         return 0
     types = {name for member in problem.members for name in member.profiles}
     kinds = {device.kind for device in problem.devices if device.type in types}
-    wanted = _count_needed_cores(problem, devices, on_cpus=kinds == {DeviceKind.CPU})
+    wanted = _count_needed_cores(problem, devices, on_cpus=_is_on_cpus(problem))
     gpu_types = types if DeviceKind.GPU in kinds else set()
     available = _count_available_cores(nodes, gpu_types, devices, held)
     if DeviceKind.SIMULATED in kinds:  # no ledger places such a pod, and it has no core otherwise
         available = max(1, available)
     return min(wanted, available)
+
+
+def _is_on_cpus(problem: Problem) -> bool:
+    """Return whether the members have profiles on no other available devices than CPUs."""
+    types = {name for member in problem.members for name in member.profiles}
+    return {device.kind for device in problem.devices if device.type in types} == {DeviceKind.CPU}
 
 
 def _count_quota_cores(demand: Demand, problem: Problem, devices: int, pods: Sequence[AdoptedPod]) -> int:

@@ -151,6 +151,23 @@ def test_light_transform_shares_the_cores_of_cpu_members() -> None:
     assert get_requests(render(body, decision)[1])["cpu"] == "1"
 
 
+@pytest.mark.parametrize("gpus", [0, 1])
+@pytest.mark.parametrize(
+    ("spec", "cores"),
+    [
+        ({}, 2),
+        ({"serving": {"transformWorkers": 6}}, 7),
+        ({"objective": {"goal": "FewestDevices", "rate": 50}}, 9),
+    ],
+)
+def test_cpu_replica_has_the_default_size_unless_its_spec_states_more(spec: Body, cores: int, gpus: int) -> None:
+    body = with_transform(**spec)
+    body["spec"]["members"][0]["deviceKinds"] = ["CPU"]
+    body["spec"]["devices"] = {}
+    decision = decide(body, profile("cpu-1"), transform_profile(body, 0.1), with_cores(node("node", gpus=gpus), 64))
+    assert get_requests(render(body, decision)[1])["cpu"] == str(cores)
+
+
 def test_running_pod_keeps_its_cores_when_nodes_change() -> None:
     body = with_transform()
     known = (body, profile(), transform_profile(body, 0.1), node("node"))
@@ -223,7 +240,7 @@ def test_scoring_job_fetches_a_private_file_only_if_it_is_pinned() -> None:
 @pytest.mark.parametrize("kinds", [["GPU"], ["CPU"], ["GPU", "CPU"]])
 @pytest.mark.parametrize(("cores", "replicas"), [(1, 1), (8, 1), (8, 3)])
 def test_all_replicas_fit_the_cpu_quota(kinds: list[str], cores: int, replicas: int) -> None:
-    body = with_transform(devices={"kinds": kinds}, replicas=replicas)
+    body = with_transform(devices={"kinds": kinds, "max": 1}, replicas=replicas)
     hard = {"hard": {"requests.cpu": str(cores)}}
     quota = make_object("ResourceQuota", "cores", spec=hard, status=hard | {"used": {"requests.cpu": "0"}})
     profiles = profile(), profile("cpu-1", 100), transform_profile(body, 0.05)
