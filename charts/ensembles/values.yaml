@@ -116,6 +116,19 @@ placementPolicy:
   mountPaths: []
   # Secrets that variables and volumes may refer to. A * matches any text.
   secrets: []
+  # Namespaces in which they may refer to any Secret of that namespace. A * matches any text.
+  secretNamespaces: []
+
+# Defaults of all ensembles. Changing them restarts no pod, so they reach only new ones.
+ensembleDefaults:
+  # Labels of all their objects. Those in an ensemble's spec take precedence.
+  labels: {}
+  # Annotations of all their objects. Those in an ensemble's spec take precedence.
+  annotations: {}
+  # Tolerations of their pods, besides those in spec.placement.
+  tolerations: []
+  # RuntimeClass of their pods, with or without GPUs, unless spec.placement names one.
+  runtimeClassName: ""
 
 inventory:
   # A static list of nodes and GPUs, which overrides node labels and ResourceSlices.

@@ -12,12 +12,15 @@ from typing import Any
 import pytest
 import yaml
 
+from ensemble_operator.api.placement import Placement
+from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.controller.settings import Settings, env_var_name
 from ensemble_operator.inventory.static import parse_static_inventory
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Owner
 from ensemble_operator.manifests.services import build_network_policies
 from support.chart_values import EVERYTHING, ROOT, STATED, VALUES, documented, of_kind
+from support.releases import PREVIOUS_RELEASE, extract_release
 from support.sample_plans import make_ensemble
 from support.testbed.helm import CHART, Helm, HelmError
 
@@ -90,6 +93,28 @@ def test_environment_matches_operator_settings(helm: Helm, values: dict[str, Any
         differing = {name for name, value in settings.model_dump().items() if value != defaults[name]}
         images = {"runtime_image_onnx", "runtime_image_full", "runtime_image_cuda12"}
         assert differing == {*images, "static_namespace", "installation"}
+
+
+def read_settings(helm: Helm, values: dict[str, Any]) -> Settings:
+    (deployment,) = of_kind(helm.template(values), "Deployment")
+    variables = deployment["spec"]["template"]["spec"]["containers"][0]["env"]
+    return Settings.from_environment({variable["name"]: variable["value"] for variable in variables})
+
+
+def test_values_of_the_previous_release_allow_tenants_nothing_new(helm: Helm, tmp_path: Path) -> None:
+    values = yaml.safe_load((extract_release(PREVIOUS_RELEASE, tmp_path) / "charts/ensembles/values.yaml").read_text())
+    values["customCodeNamespaces"] = ["automl"]
+    values["placementPolicy"]["secrets"] = ["licence"]
+    policy = TenantPolicy.from_settings(read_settings(helm, values))
+    assert policy == TenantPolicy(custom_code_namespaces=("automl",), secrets=("licence",))
+
+
+def test_defaults_and_secret_namespaces_reach_the_operator(helm: Helm) -> None:
+    defaults = {"labels": {"team": "all"}, "tolerations": [{"key": "dedicated", "operator": "Exists"}]}
+    settings = read_settings(helm, {"ensembleDefaults": defaults, "placementPolicy": {"secretNamespaces": ["a", "b*"]}})
+    assert TenantPolicy.from_settings(settings).secret_namespaces == ("a", "b*")
+    assert settings.defaults.labels == {"team": "all"}
+    assert settings.defaults.apply(Placement()) == Placement(tolerations=defaults["tolerations"])
 
 
 def test_parent_chart_may_pass_unrelated_values(helm: Helm, tmp_path: Path) -> None:

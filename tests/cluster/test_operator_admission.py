@@ -107,3 +107,18 @@ def test_update_waits_for_the_dra_driver(space: Space, operator: Operator) -> No
         admin.create(published)
 
     check_update_waits(space, operator, "dra", without_slice)
+
+
+def test_common_labels_reach_the_service_and_leave_it_again(space: Space, operator: Operator) -> None:
+    def list_teams(plural: str) -> set[str | None]:
+        return {body["metadata"]["labels"].get("team") for body in space.items(plural, "e")}
+
+    space.apply("e", ONE, commonMetadata={"labels": {"team": "fraud"}})
+    space.wait("e", "UpToDate")
+    assert list_teams("pods") == list_teams("configmaps") == list_teams("services") == {"fraud"}
+    before = space.list_pod_uids("e")
+
+    space.apply("e", ONE)
+    wait_for(lambda: list_teams("services") == {None}, "the Service without the label")
+    operator.idle()
+    assert space.list_pod_uids("e") == before

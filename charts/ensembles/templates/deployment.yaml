@@ -79,6 +79,10 @@ spec:
               value: {{ join "," (.Values.placementPolicy).mountPaths | quote }}
             - name: ENSEMBLES_PLACEMENT_SECRETS
               value: {{ join "," (.Values.placementPolicy).secrets | quote }}
+            - name: ENSEMBLES_PLACEMENT_SECRET_NAMESPACES
+              value: {{ join "," (.Values.placementPolicy).secretNamespaces | quote }}
+            - name: ENSEMBLES_ENSEMBLE_DEFAULTS
+              value: {{ if .Values.ensembleDefaults | default dict | values | compact }}{{ toJson .Values.ensembleDefaults | quote }}{{ else }}""{{ end }}
             - name: ENSEMBLES_RUNTIME_CA_CERTIFICATES
               value: {{ .Values.runtime.caCertificates | default "" | quote }}
             - name: ENSEMBLES_RUNTIME_HTTP_PROXY

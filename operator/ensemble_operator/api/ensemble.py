@@ -8,6 +8,7 @@ from typing import Annotated, Literal, Self
 from pydantic import AfterValidator, ConfigDict, Field, StringConstraints, ValidationInfo, model_validator
 
 from ensemble_operator.api.autoscaling import MAX_REPLICAS, Autoscaling
+from ensemble_operator.api.common_metadata import CommonMetadata
 from ensemble_operator.api.contradiction import Path, distinct, refuse
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.api.placement import Placement
@@ -253,7 +254,11 @@ class EnsembleSpec(Schema):
     )
     rollout: Rollout = Field(Rollout(), description="How changes are rolled out.")
     service: ServiceSettings | None = Field(
-        None, description="Type and annotations of the Service in a cluster. Changing them restarts no pod."
+        None, description="Type, labels and annotations of the Service in a cluster. Changing them restarts no pod."
+    )
+    common_metadata: CommonMetadata | None = optional(
+        "Labels and annotations of all the ensemble's objects in a cluster. Changing them restarts no pod: Services, "
+        "NetworkPolicies and the PodDisruptionBudget get them at once, and other objects when they are created."
     )
     placement: Placement = Field(Placement(), description="Node constraints and pod settings.")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from pathlib import PurePosixPath
 from typing import Annotated, Literal, Self
 
@@ -303,7 +304,12 @@ class Placement(Schema):
 
     @model_validator(mode="after")
     def _check_reserved_keys(self) -> Self:
-        for field, given in (("labels", self.labels), ("annotations", self.annotations)):
-            own = [key for key in given if key.startswith("ensembles.dev/") or key in OWN_LABELS]
-            refuse(((field, key), "reserved for the operator; remove it") for key in own)
+        check_reserved_keys(self.labels, self.annotations)
         return self
+
+
+def check_reserved_keys(labels: Iterable[str], annotations: Iterable[str]) -> None:
+    """Reject the keys with which the operator selects objects and records their state."""
+    for field, given in (("labels", labels), ("annotations", annotations)):
+        own = [key for key in given if key.startswith("ensembles.dev/") or key in OWN_LABELS]
+        refuse(((field, key), "reserved for the operator; remove it") for key in own)

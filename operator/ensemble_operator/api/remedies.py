@@ -30,6 +30,7 @@ REMEDIES: Mapping[str, str] = {
     "AwaitingPromotion": "run `ensemblectl promote` to replace the pods without an analysis, or `ensemblectl abort`",
     "ApiError": "check the namespace's quotas, admission policies and RBAC permissions; the request is retried",
     "Unschedulable": "free capacity on a node, or allow more nodes in spec.placement",
+    "AwaitingNodes": "wait for the node autoscaler, or add a node; `kubectl describe pod` shows why none fits",
     "SchedulingGated": "the controller that set the gate, such as Kueue, must admit the pod",
     "ErrImagePull": _PULL,
     "ImagePullBackOff": _PULL,

@@ -8,6 +8,7 @@ from typing import Annotated, Self
 from pydantic import Field, PlainValidator, StringConstraints, WithJsonSchema, model_validator
 
 from ensemble_operator.api.contradiction import refuse
+from ensemble_operator.api.placement import MAX_LABELS, LabelValue
 from ensemble_runtime.config import Schema
 from ensemble_runtime.config.analysis import Analysis
 from ensemble_runtime.config.base import Choice, optional
@@ -132,6 +133,11 @@ class Rollout(Schema):
             refuse([(("maxUnavailable",), "got 0, expected more than 0 because maxSurge is 0")])
         return self
 
+    @property
+    def reserves_for_updates(self) -> bool:
+        """Whether pods get the memory and the sidecars with which they can replace all their files in place."""
+        return self.analysis is not None if self.in_place is None else self.in_place
+
     def surge_limit(self, replicas: int) -> int:
         """Return how many replicas may have a replacement running beside them."""
         return replicas if self.max_surge is None else _resolve_count(self.max_surge, replicas, round_up=True)
@@ -156,6 +162,7 @@ class ServiceSettings(Schema):
     """Settings of the ensemble's Service."""
 
     type: ServiceType | None = Field(None, description="The Service's type. Default: ClusterIP.")
+    labels: dict[str, LabelValue] | None = Field(None, max_length=MAX_LABELS, description="Labels of the Service.")
     annotations: dict[str, Annotated[str, StringConstraints(max_length=4096)]] | None = Field(
         None, max_length=64, description="Annotations of the Service, e.g. for a cloud load balancer or ExternalDNS."
     )

@@ -15,6 +15,7 @@ from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.document import spell
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.faults import explain
+from ensemble_operator.api.placement import Toleration
 from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
 from ensemble_operator.api.status import FaultReason
 from ensemble_operator.controller.kube.records import EnsembleRecord, PodRecord, ProfileRecord, SpecRevisionRecord
@@ -130,6 +131,8 @@ class ClusterState:
     """The persisted `ClusterOverview.pool_shapes`."""
     admissions: Mapping[tuple[str, str], Admission] = field(default_factory=dict)
     """By ensemble UID and `make_admission_key`, for its desired and its last good spec."""
+    default_tolerations: tuple[Toleration, ...] = ()
+    """Those that the installation adds to every pod."""
 
 
 class ClusterIndex:

@@ -67,7 +67,7 @@ class Reconciler:
             pod_settings=build_pod_settings(settings, cache),
             kube=kube,
             cache=cache,
-            writer=ObjectWriter(kube, cache, self.trigger),
+            writer=ObjectWriter(kube, cache, self.trigger, settings.defaults),
             metrics=metrics,
             trigger=self.trigger,
             now=lambda: datetime.now(UTC),

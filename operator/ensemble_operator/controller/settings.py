@@ -10,6 +10,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, Json, StringConstraints, ValidationError
 
+from ensemble_operator.api.common_metadata import EnsembleDefaults
 from ensemble_operator.inventory.slices import DriverSchema
 from ensemble_operator.manifests.settings import NetworkPeers
 from ensemble_runtime.config.gpu_support import BUILDS, CudaBuild
@@ -132,6 +133,12 @@ class Settings(BaseModel):
     placement_env: str = Field("", description="Comma-separated further variables that spec.placement may set.")
     placement_mount_paths: str = Field("", description="Comma-separated further directories for its mounts.")
     placement_secrets: str = Field("", description="Comma-separated Secrets that its variables and volumes may use.")
+    placement_secret_namespaces: str = Field(
+        "", description="Comma-separated namespaces in which they may use any Secret of that namespace."
+    )
+    ensemble_defaults: Json[EnsembleDefaults] | None = Field(
+        None, description="The labels, annotations, tolerations and runtimeClassName of all ensembles, in JSON."
+    )
     runtime_ca_certificates: Annotated[str, AfterValidator(_check_certificates)] = Field(
         "", max_length=65_536, description="Certificate authorities in PEM that pods trust besides the public ones."
     )
@@ -175,6 +182,11 @@ class Settings(BaseModel):
     def namespaces(self) -> tuple[str, ...]:
         """The managed namespaces, sorted. The result is empty if all are managed."""
         return tuple(sorted({name.strip() for name in (self.namespace or self.watch_namespaces).split(",")} - {""}))
+
+    @property
+    def defaults(self) -> EnsembleDefaults:
+        """The defaults of all ensembles, which are empty if the variable is unset."""
+        return self.ensemble_defaults or EnsembleDefaults()
 
     @property
     def gpu_images(self) -> dict[CudaBuild, str]:

@@ -40,7 +40,7 @@ def _can_replace_models_in_place(spec: EnsembleSpec) -> bool:
     rollout = spec.rollout
     if rollout.in_place is False or rollout.strategy is not Strategy.ROLLING_UPDATE:
         return False
-    if rollout.in_place or rollout.analysis is not None:
+    if rollout.reserves_for_updates:
         return True
     # A pickled transform is refitted with all models, whose second copy fits only in memory that the spec reserves.
     return not any(transform.allow_pickle for transform in spec.transforms or ())

@@ -108,6 +108,7 @@ class PodTemplate:
 
 def build_pod(workload: Workload, placement: Placement, settings: PodSettings) -> PodTemplate:
     """Build a pod with the ensemble's placement and the installation's settings."""
+    placement = settings.defaults.apply(placement)
     main = _build_main_container(workload, placement, settings)
     user = settings.user
     spec: Object = {
@@ -339,7 +340,7 @@ def build_shared_claim(namespace: str, share: Device, pods: Mapping[str, str], s
     return {
         "apiVersion": "resource.k8s.io/v1",
         "kind": "ResourceClaim",
-        "metadata": {**metadata, "ownerReferences": owners},
+        "metadata": settings.defaults.add_to({**metadata, "ownerReferences": owners}),
         "spec": {"devices": {"requests": [{"name": "slot-0", "exactly": build_device_request([share], settings)}]}},
     }
 

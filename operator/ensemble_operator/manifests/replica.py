@@ -237,7 +237,7 @@ def _declares_torch(spec: EnsembleSpec) -> bool:
 
 def _compute_update_bytes(spec: EnsembleSpec, part: PodPlan, plan: Plan, limits: ResourceLimits, needed: int) -> int:
     """Return the memory to request for in-place updates, if the spec opts in and the namespace allows it."""
-    if not (spec.rollout.in_place or (spec.rollout.in_place is None and spec.rollout.analysis)):
+    if not spec.rollout.reserves_for_updates:
         return 0
     # Models that come with fitted transforms or with stored samples are usually retrained together.
     has_transform_files = any(transform.files for transform in spec.transforms or ())

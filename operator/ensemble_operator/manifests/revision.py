@@ -28,6 +28,7 @@ from pydantic import ConfigDict, Field
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Goal
+from ensemble_operator.api.rollout import Strategy
 from ensemble_operator.api.runtime_releases import OLDEST_SUPPORTED_RELEASE
 from ensemble_operator.api.status import RolloutPhase
 from ensemble_operator.manifests import labels
@@ -145,6 +146,8 @@ RUNTIME_ANNOTATION = f"{labels.GROUP}/runtime"
 """The `Runtime` of a revision or of a pod."""
 
 _UNVERSIONED_FIELDS = {"replicas", "autoscaling", "suspend", "mode", "priority", "preemption", "rollout", "service"}
+_UNSTORED_FIELDS = {*_UNVERSIONED_FIELDS, "common_metadata"}
+"""A restored spec needs no `commonMetadata`, because every write takes it from the current one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,7 +222,7 @@ class RolloutState(Schema):
 
 def dump_versioned_fields(spec: EnsembleSpec) -> Object:
     """Return the fields that make up a spec revision, without those that have their default value."""
-    return dump_without_defaults(spec, exclude=_UNVERSIONED_FIELDS)
+    return dump_without_defaults(spec, exclude=_UNSTORED_FIELDS)
 
 
 def hash_spec_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> SpecRevision:
@@ -237,9 +240,21 @@ def hash_change(spec: EnsembleSpec) -> DesiredSpecHash:
     return hash_desired_spec(spec.model_copy(update={"autoscaling": None, "restarted_at": None}))
 
 
+def check_rollout_settings(spec: EnsembleSpec) -> str | None:
+    """Return why a change needs new pods, if `spec.rollout` rules out updates in place."""
+    rollout = spec.rollout
+    if rollout.in_place is False:
+        return "rollout.inPlace is false"
+    if rollout.strategy is not Strategy.ROLLING_UPDATE:
+        return f"rollout.strategy is {rollout.strategy}"
+    if rollout.mix_revisions is False and (spec.replicas > 1 or spec.autoscaling is not None):
+        return "rollout.mixRevisions is false, and pods do not switch at the same instant"
+    return None
+
+
 def check_fixed_fields(running: EnsembleSpec, desired: EnsembleSpec) -> str | None:
     """Return why a change needs new pods, if it is to a field that cannot change in place."""
-    excluded = _IN_PLACE_FIELDS | dict.fromkeys(_UNVERSIONED_FIELDS, True)
+    excluded = _IN_PLACE_FIELDS | dict.fromkeys(_UNSTORED_FIELDS, True)
     before, after = (spec.model_dump(by_alias=True, exclude=excluded) for spec in (running, desired))
     paths = [("spec", *path) for path in list_fixed_differences(before, after)]
     if not paths:

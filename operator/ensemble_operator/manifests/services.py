@@ -29,10 +29,11 @@ def build_service(owner: Owner, serving: Serving, settings: ServiceSettings | No
         ports.append(_GRPC_PORT | {"port": serving.grpc_port} | ({"appProtocol": "https"} if secure else {}))
     if serving.page_port:
         ports.append(_UI_PORT | {"port": serving.page_port, "appProtocol": "https" if secure else "http"})
+    service_labels = (settings.labels or {}) | labels.build_common_labels(owner.name)
     return {
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": owner.metadata(owner.name, labels.build_common_labels(owner.name), settings.annotations),
+        "metadata": owner.metadata(owner.name, service_labels, settings.annotations),
         "spec": {
             "type": (settings.type or ServiceType.CLUSTER_IP).value,
             "selector": {**labels.select_heads(owner.name), **labels.IN_SERVICE},

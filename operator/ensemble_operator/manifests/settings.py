@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from ensemble_operator.api.common_metadata import EnsembleDefaults
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.runtime_releases import CURRENT_RELEASE
 from ensemble_operator.inventory.device import Device
@@ -91,6 +92,7 @@ class PodSettings:
     """None unless the administrator has requested NetworkPolicies for every ensemble."""
     runtime_release: int = CURRENT_RELEASE
     """The release of the runtime in the pod's image. See `api.runtime_releases`."""
+    defaults: EnsembleDefaults = field(default_factory=EnsembleDefaults)
 
     def image(self, ensemble: InferenceEnsemble, devices: Sequence[Device]) -> str:
         """Return the ensemble's own image, or else the smallest one that can serve the members on these devices."""

@@ -58,7 +58,8 @@ def check_cluster(test: GpuTest, report: Callable[[str], None]) -> Iterator[Find
     Raises:
         EnsembleError: The nodes cannot be listed.
     """
-    found = list(find_gpu_groups(test.cluster, test.settings, test.static, test.placement))
+    placement = test.settings.defaults.apply(test.placement)
+    found = list(find_gpu_groups(test.cluster, test.settings, test.static, placement))
     if not found:
         remedy = "see `kubectl ensemble inventory`, and the Helm values inventory and tests.gpu.placement"
         yield Finding("GPU types", "error", "found none", remedy)
@@ -88,6 +89,7 @@ def _start_pod(test: GpuTest, group: GpuGroup, name: str) -> str:
         "annotations": {},
         "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", **test.owner}],
     }
+    metadata = settings.defaults.add_to(metadata)
     requested = () if gpu.driver else ((get_resource_name(gpu), 1),)
     memory = GPU_PROFILER_BYTES + PROCESSES_BYTES
     workload = Workload(
@@ -125,6 +127,7 @@ def _build_pod_settings(settings: Settings) -> PodSettings:
         drivers={**DRIVERS, **settings.dra_drivers},
         user=USER if settings.user_ids == "Fixed" else None,
         platforms=settings.platforms,
+        defaults=settings.defaults,
     )
 
 

@@ -56,6 +56,8 @@ class SaveReport:
     """The state that the functions keep between records. They then get one worker."""
     record_limit: str = ""
     """The reason, if `records` is below `total_records`."""
+    pods_can_switch: bool = False
+    """Whether the earlier version's manifest gives its pods the memory and the sidecars for a switch in place."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())
@@ -85,12 +87,17 @@ class SaveReport:
         if self.speedups:
             factors = ", ".join(f"{name} {speedup:.1f}" for name, speedup in self.speedups.items())
             lines.append(f"speedup over the own method on this machine, where the faster one serves: {factors}")
-        if self.restart_cause:
-            lines.append(f"this version needs a restart or new pods: {self.restart_cause}")
-        elif self.restart_cause is not None:
-            lines.append("this version can replace the earlier one in place")
+        if self.restart_cause is not None:
+            lines.append(self._describe_update())
         lines += [f"warning: {warning}" for warning in self.warnings]
         return "\n".join(lines)
+
+    def _describe_update(self) -> str:
+        if self.restart_cause:
+            return f"this version needs a restart or new pods: {self.restart_cause}"
+        if self.pods_can_switch:
+            return "this version can replace the earlier one in place"
+        return "`up --watch` can switch to this version; pods may be replaced unless they have rollout.inPlace: true"
 
     def _describe_check(self) -> str:
         records = f"{self.records:,} of {self.total_records:,}" if self.records < self.total_records else self.records

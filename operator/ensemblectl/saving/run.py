@@ -22,7 +22,7 @@ from ensemblectl.saving.checking.dependencies.hash_seeds import check_hash_seeds
 from ensemblectl.saving.checking.dependencies.packages import provide_packages
 from ensemblectl.saving.checking.isolation import list_isolation_warnings
 from ensemblectl.saving.checking.remedies import verify_draft
-from ensemblectl.saving.checking.succession import find_restart_cause, read_widths
+from ensemblectl.saving.checking.succession import find_restart_cause, has_update_reserve, read_widths
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.formats.acceleration import describe_acceleration
 from ensemblectl.saving.observing.arguments import Arguments
@@ -137,6 +137,7 @@ def _write_folder(
         warnings += captures.describe_files(workspace.sample.records)
     warnings += _write_settings(generated, settings, draft, destination)
     restart_cause = find_restart_cause(destination, draft, warnings)
+    pods_can_switch = has_update_reserve(destination)
     warnings += plain.prober.list_warnings()
     has_models = plain.definition.predict is None or bool(observation.originals)
     if has_models:
@@ -161,6 +162,7 @@ def _write_folder(
         acceleration=describe_acceleration(models, stored, _read_generated(draft)["spec"]),
         devices=check.devices,
         restart_cause=restart_cause,
+        pods_can_switch=pods_can_switch,
         calls=observation.calls,
         placement=observation.placement,
         precisions=describe_precisions(models),

@@ -14,6 +14,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from ensemble_operator.api.common_metadata import EnsembleDefaults
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.inventory.gpu_labels import GPU
@@ -180,6 +181,7 @@ def _read_settings(cluster: Cluster, image: str | None) -> PodSettings:
                     model_cache_mib=int(env.get("MODEL_CACHE_MIB") or 0),
                     user=None if env.get("USER_IDS") == "Assigned" else USER,
                     platforms=tuple(env.get("RUNTIME_PLATFORMS", "").replace(",", " ").split()),
+                    defaults=EnsembleDefaults.model_validate_json(env.get("ENSEMBLE_DEFAULTS") or "{}", extra="ignore"),
                     network=NetworkSettings(
                         ca_certificates=env.get("RUNTIME_CA_CERTIFICATES", ""),
                         http_proxy=env.get("RUNTIME_HTTP_PROXY", ""),

@@ -6,7 +6,7 @@ Its pods are not managed by the operator. They request or claim their devices as
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import yaml
@@ -123,7 +123,7 @@ def build_scoring_job(
         "app.kubernetes.io/part-of": "ensembles",
         COMPONENT: "scoring",
     }
-    inherited = {key: value for key, value in pod_template.labels.items() if not key.startswith("kueue.x-k8s.io/")}
+    inherited = _omit_queue_labels(pod_template.labels)
     annotations = pod_template.annotations | {f"{GROUP}/{file}": text for file, text in files.items()}
     job = {
         "completionMode": "Indexed",
@@ -144,7 +144,17 @@ def build_scoring_job(
         "labels": labels | ({"kueue.x-k8s.io/queue-name": options.queue} if options.queue else {}),
         "annotations": {CONFIG: hash_json([_dump_manifest(ensemble, ()), pod, options.queue], 16)},
     }
-    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": job}
+    body: Object = {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": job}
+    for common in filter(None, (ensemble.spec.common_metadata, settings.defaults)):
+        # Only `--queue` decides whether a Job waits in a queue.
+        common_labels = _omit_queue_labels(common.labels or {})
+        for target in (body, body["spec"]["template"]):
+            target["metadata"] = common.model_copy(update={"labels": common_labels}).add_to(target["metadata"])
+    return body
+
+
+def _omit_queue_labels(labels: Mapping[str, str]) -> dict[str, str]:
+    return {key: value for key, value in labels.items() if not key.startswith("kueue.x-k8s.io/")}
 
 
 def count_job_gpus(spec: EnsembleSpec, options: JobOptions) -> int:

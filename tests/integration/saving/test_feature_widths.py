@@ -41,6 +41,19 @@ def test_new_category_switches_in_place_and_keeps_the_tree_kernel(form, tmp_path
     assert "clients" not in str(report)
 
 
+def test_report_announces_an_update_in_place_only_if_the_manifest_provides_for_it(tmp_path):
+    def save(**rollout):
+        table = pd.DataFrame({"x": [0.0, 1.0, 2.0]})
+        members = {"linear": Ridge().fit(table, table["x"])}
+        return ensemblectl.save(tmp_path, members, data=table, manifest={"spec": {"rollout": rollout}}, verify=False)
+
+    save()
+    assert "unless they have rollout.inPlace: true" in str(save(inPlace=True)), "the earlier pods lack it"
+    assert "can replace the earlier one in place" in str(save(inPlace=True))
+    assert "rollout.strategy" in save(strategy="Recreate").restart_cause
+    assert "rollout.inPlace" in save(inPlace=False).restart_cause
+
+
 def test_report_names_what_needs_a_restart_and_what_clients_would_notice(tmp_path):
     save_shops(tmp_path, 5)
     outgrown = save_shops(tmp_path, 70)

@@ -107,9 +107,9 @@ class Fleet:
         self.set_pools()
         self.restart_operator()
 
-    def restart_operator(self) -> None:
-        images = {"runtime_image_onnx": "runtime:onnx", "runtime_image_full": "runtime:full"}
-        settings = Settings(**images, static_inventory="pools", static_namespace="operator", node_patience_seconds=120)
+    def restart_operator(self, **overrides: Any) -> None:
+        given = {"runtime_image_onnx": "runtime:onnx", "runtime_image_full": "runtime:full", **overrides}
+        settings = Settings(**given, static_inventory="pools", static_namespace="operator", node_patience_seconds=120)
         sources = {getattr(resources, name): "" for name in _SOURCES}
         cache = ObjectCache()
         self.scheduler = _RecordingScheduler()

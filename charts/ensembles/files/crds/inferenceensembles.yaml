@@ -2616,7 +2616,7 @@ spec:
                           maxLength: 96
                           type: string
               service:
-                description: Type and annotations of the Service in a cluster. Changing them restarts no pod.
+                description: Type, labels and annotations of the Service in a cluster. Changing them restarts no pod.
                 type: object
                 properties:
                   type:
@@ -2626,12 +2626,41 @@ spec:
                     - NodePort
                     - LoadBalancer
                     type: string
+                  labels:
+                    additionalProperties:
+                      maxLength: 63
+                      pattern: ^([A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?)?$
+                      type: string
+                    description: Labels of the Service.
+                    maxProperties: 32
+                    type: object
                   annotations:
                     additionalProperties:
                       maxLength: 4096
                       type: string
                     description: Annotations of the Service, e.g. for a cloud load balancer or ExternalDNS.
                     maxProperties: 64
+                    type: object
+              commonMetadata:
+                description: 'Labels and annotations of all the ensemble''s objects in a cluster. Changing them restarts no
+                  pod: Services, NetworkPolicies and the PodDisruptionBudget get them at once, and other objects when they
+                  are created.'
+                type: object
+                properties:
+                  labels:
+                    additionalProperties:
+                      maxLength: 63
+                      pattern: ^([A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?)?$
+                      type: string
+                    description: Additional labels.
+                    maxProperties: 32
+                    type: object
+                  annotations:
+                    additionalProperties:
+                      maxLength: 4096
+                      type: string
+                    description: Additional annotations.
+                    maxProperties: 32
                     type: object
               placement:
                 default: {}

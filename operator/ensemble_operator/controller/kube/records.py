@@ -14,6 +14,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from ensemble_operator.api.common_metadata import CommonMetadata, parse_valid_metadata
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
 from ensemble_operator.api.runtime_upgrades import ATTEMPT_ANNOTATION
@@ -60,6 +61,8 @@ from ensemble_runtime.errors import DeviceUnavailableError, ModelEvictedError, V
 
 DIGEST = "ensembles.dev/digest"
 """Annotation of a child object: the hash of the manifest that was applied."""
+COMMON_METADATA = "ensembles.dev/common-metadata"
+"""Annotation of a child object: the hash of the common labels and annotations that it has got, if any."""
 URI = "ensembles.dev/uri"
 """Annotation of a ModelProfile: the URI of the profiled file. It resolves the digest of unpinned members."""
 logger = logging.getLogger(__name__)
@@ -171,6 +174,8 @@ class EnsembleRecord:
     """The last `ensemblectl promote` or `abort`; see `COMMAND_ANNOTATION`."""
     upgrade_attempt: str = ""
     """See `ATTEMPT_ANNOTATION`."""
+    common_metadata: CommonMetadata | None = field(default=None, compare=False)
+    """The valid part of `spec.commonMetadata`."""
 
     def manifest(self) -> dict[str, Any]:
         """Return the manifest for `InferenceEnsemble` to validate."""
@@ -352,6 +357,8 @@ class ChildRecord:
     """Whether it is a PodDisruptionBudget that blocks evictions until a replacement is ready."""
     data: Mapping[str, str] = field(default_factory=dict)
     """The data of a ConfigMap that the operator does not manage, such as the static inventory."""
+    common_metadata: str | None = None
+    """See `COMMON_METADATA`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -407,6 +414,7 @@ def _list_applied_annotations(meta: Body) -> list[str]:
 
 def _parse_ensemble(body: Body) -> EnsembleRecord:
     meta = body["metadata"]
+    common_metadata = (body.get("spec") or {}).get("commonMetadata")
     return EnsembleRecord(
         uid=meta["uid"],
         namespace=meta["namespace"],
@@ -418,6 +426,7 @@ def _parse_ensemble(body: Body) -> EnsembleRecord:
         status=to_canonical_json(body.get("status") or {}),
         command=(meta.get("annotations") or {}).get(COMMAND_ANNOTATION, ""),
         upgrade_attempt=(meta.get("annotations") or {}).get(ATTEMPT_ANNOTATION, ""),
+        common_metadata=parse_valid_metadata(common_metadata) if common_metadata else None,
     )
 
 
@@ -616,6 +625,7 @@ def _parse_child(body: Body) -> ChildRecord:
         foreign=any(map(_is_foreign_manager, meta.get("managedFields") or ())),
         awaits_replacement=AWAITS_REPLACEMENT in (meta.get("labels") or {}),
         data={} if _is_managed(body) else dict(body.get("data") or {}),
+        common_metadata=(meta.get("annotations") or {}).get(COMMON_METADATA),
     )
 
 

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from ensemble_operator.api.common_metadata import CommonMetadata
 from ensemble_operator.api.remedies import is_quota_error
 from ensemble_operator.controller.kube.cache import ObjectCache, ResourceKey
 from ensemble_operator.controller.kube.client import CONFLICT, INVALID, Body, KubeClient, KubeError, suppress_status
-from ensemble_operator.controller.kube.records import ChildRecord, content_hash
+from ensemble_operator.controller.kube.records import COMMON_METADATA, ChildRecord, EnsembleRecord, content_hash
 from ensemble_operator.controller.kube.resources import (
     BUDGETS,
     BY_KIND,
     CONFIG_MAPS,
+    ENSEMBLES,
     PODS,
     POLICIES,
     SECRETS,
@@ -22,7 +24,7 @@ from ensemble_operator.controller.kube.resources import (
 )
 from ensemble_operator.inventory.usage import MANAGED_BY
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.objects import Owner
+from ensemble_operator.manifests.objects import Owner, hash_json
 from ensemble_operator.manifests.services import AWAITS_REPLACEMENT
 
 _USER_NAMED_RESOURCES = (SERVICES, BUDGETS, POLICIES)
@@ -32,9 +34,16 @@ _USER_NAMED_RESOURCES = (SERVICES, BUDGETS, POLICIES)
 class ObjectWriter:
     """Writes objects and tracks their applied content to detect drift. A failed write raises `KubeError`."""
 
-    def __init__(self, kube: KubeClient, cache: ObjectCache, on_change: Callable[[], None]) -> None:
-        """Write through `kube`. After each write, update `cache` and call `on_change`."""
+    def __init__(
+        self,
+        kube: KubeClient,
+        cache: ObjectCache,
+        on_change: Callable[[], None],
+        defaults: CommonMetadata | None = None,
+    ) -> None:
+        """Add `defaults` to every object. After each write, update `cache` and call `on_change`."""
         self._kube, self._cache, self._on_change = kube, cache, on_change
+        self._defaults = defaults
         self._applied: dict[ResourceKey, str] = {}
 
     async def apply(self, body: dict[str, Any]) -> None:
@@ -43,6 +52,7 @@ class ObjectWriter:
         Raises:
             KubeError: The request failed, or the name belongs to an object with another owner.
         """
+        body = self.add_common_metadata(body)
         resource, meta = BY_KIND[body["kind"]], body["metadata"]
         if resource is SECRETS:
             await self._kube.create(body)
@@ -61,7 +71,40 @@ class ObjectWriter:
 
     async def dry_run(self, body: Body) -> Body:
         """Return an object as the API server would admit it."""
-        return await self._kube.apply(body, dry_run=True)
+        return await self._kube.apply(self.add_common_metadata(body), dry_run=True)
+
+    def add_common_metadata(self, body: Body) -> Body:
+        """Return an object with the labels and annotations of its ensemble and of the installation.
+
+        A policy may reject any object without them, so they are added here, and not by each builder.
+        """
+        metadata = body["metadata"]
+        owner: Body = next(iter(metadata.get("ownerReferences", ())), {})
+        common = self._merge_common_metadata(metadata["namespace"], owner.get("name", ""))
+        if not common:
+            return body
+        stated = CommonMetadata.model_construct(**common)
+        metadata = stated.add_to(metadata)
+        metadata["annotations"] = metadata.get("annotations", {}) | {COMMON_METADATA: hash_json(common, 16)}
+        if body["kind"] == TEMPLATES.kind:  # the claims get this metadata
+            body = body | {"spec": body["spec"] | {"metadata": stated.add_to(body["spec"]["metadata"])}}
+        return body | {"metadata": metadata}
+
+    def has_outdated_metadata(self, resource: Resource, ensemble: EnsembleRecord, child: ChildRecord) -> bool:
+        """Return whether a child lacks the current common metadata. Those of pods are replaced with their pods."""
+        if resource not in _USER_NAMED_RESOURCES:
+            return False
+        common = self._merge_common_metadata(ensemble.namespace, ensemble.name)
+        return child.common_metadata != (hash_json(common, 16) if common else None)
+
+    def _merge_common_metadata(self, namespace: str, ensemble: str) -> Body:
+        cached = self._cache.get(ENSEMBLES, namespace, ensemble)
+        record = cached.record if cached is not None else None
+        own = record.common_metadata if isinstance(record, EnsembleRecord) else None
+        merged: Body = {}
+        for source in filter(None, (own, self._defaults)):
+            merged = source.add_to(merged)
+        return merged
 
     async def check_admission(self, pod: dict[str, Any]) -> None:
         """Create a pod in a dry run. A quota error passes, because the quota still counts the pod that it replaces."""

@@ -62,6 +62,7 @@ def build_pod_settings(settings: Settings, cache: ObjectCache) -> PodSettings:
         drivers={**DRIVERS, **settings.dra_drivers},
         network_peers=settings.network_peers,
         user=USER if settings.user_ids == "Fixed" else None,
+        defaults=settings.defaults,
     )
 
 

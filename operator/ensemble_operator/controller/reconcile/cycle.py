@@ -194,6 +194,7 @@ class CycleRunner:
             peak_rates=memory.list_peak_rates(now),
             pool_shapes=self._inventory.read_pool_shapes(),
             admissions=self._admission.list_results(),
+            default_tolerations=self._context.pod_settings.defaults.tolerations,
         )
 
     async def _run_preemptions(self, snapshots: list[EnsembleSnapshot], budget: DeletionBudget) -> None:
@@ -212,7 +213,14 @@ class CycleRunner:
     ) -> list[Object]:
         """Build the objects of the replica or of the profiling pod that a nomination is for."""
         if nomination.profiling_pod is not None:
-            return build_nominated_objects(self._list_profiling_requests(snapshot), nomination, settings)
+            objects = build_nominated_objects(self._list_profiling_requests(snapshot), nomination, settings)
+        else:
+            objects = self._build_nominated_replica(snapshot, nomination, settings)
+        return [self._context.writer.add_common_metadata(body) for body in objects]
+
+    def _build_nominated_replica(
+        self, snapshot: EnsembleSnapshot, nomination: Nomination, settings: PodSettings
+    ) -> list[Object]:
         decision = snapshot.decision
         ensemble = self.ensembles.get_effective_ensemble(snapshot.record, decision)
         runtimes = select_runtimes(ensemble.spec, decision, snapshot.existing, settings)

@@ -78,15 +78,18 @@ def _group_pods(
 
 
 def _group_children(context: Context) -> tuple[dict[str, dict[ChildKey, ChildRecord]], dict[str, set[ChildKey]]]:
-    """Return, by ensemble UID, the children other than pods, and those of them that were edited."""
+    """Return, by ensemble UID, the children other than pods, and those of them that must be applied again."""
     children: dict[str, dict[ChildKey, ChildRecord]] = defaultdict(dict)
     edited: dict[str, set[ChildKey]] = defaultdict(set)
+    ensembles = {record.uid: record for record in context.cache.all(ENSEMBLES).values()}
     for resource in OWNED_RESOURCES:
         for (namespace, name), child in context.cache.all(resource).items():
             if child.owner is None or child.component != labels.SERVING:
                 continue
             children[child.owner][resource, name] = child
-            if context.writer.is_edited((resource, namespace, name), child):
+            owner = ensembles.get(child.owner)
+            is_outdated = owner is not None and context.writer.has_outdated_metadata(resource, owner, child)
+            if context.writer.is_edited((resource, namespace, name), child) or is_outdated:
                 edited[child.owner].add((resource, name))
     return children, edited
 

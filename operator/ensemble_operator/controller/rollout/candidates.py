@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
-from ensemble_operator.api.rollout import Strategy
 from ensemble_operator.api.status import RolloutPhase
 from ensemble_operator.controller.decision import Candidate, PendingSpec
 from ensemble_operator.controller.kube.records import SpecRevisionRecord
@@ -18,6 +17,7 @@ from ensemble_operator.manifests.revision import (
     RolloutState,
     VersionId,
     check_fixed_fields,
+    check_rollout_settings,
     hash_version,
 )
 from ensemble_runtime.config.updates import (
@@ -100,15 +100,9 @@ def _identify_member(member: MemberSpec, digests: Mapping[str, str]) -> object:
 
 def _check_specs(good: ServedSpec, spec: EnsembleSpec, digests: Mapping[str, str]) -> str | None:
     """Return why the change needs new pods, as far as the two specs show it."""
-    rollout = spec.rollout
-    if rollout.in_place is False:
-        return "rollout.inPlace is false"
-    if rollout.strategy is not Strategy.ROLLING_UPDATE:
-        return f"rollout.strategy is {rollout.strategy}"
-    if rollout.mix_revisions is False and (spec.replicas > 1 or spec.autoscaling is not None):
-        return "rollout.mixRevisions is false, and pods do not switch at the same instant"
     return (
-        check_fixed_fields(good.spec, spec)
+        check_rollout_settings(spec)
+        or check_fixed_fields(good.spec, spec)
         or _check_members(good, spec, digests)
         or _check_fitted_files(good.spec, spec)
         or _check_verification(good.spec, spec)

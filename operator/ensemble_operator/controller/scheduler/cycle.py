@@ -900,7 +900,11 @@ class _SchedulingCycle:
         if ready_nodes:  # a single-node volume is attached there already
             reaches += [restrict_to_nodes(volume.name, ready_nodes) for volume in volumes if volume.one_node]
         constraints, priority_class = build_constraints(spec, tuple(reaches)), self._ranker.get_priority_class(spec)
-        constraints = replace(constraints, gpu_images=list_usable_builds(spec.placement, self._scheduler.gpu_images))
+        constraints = replace(
+            constraints,
+            gpu_images=list_usable_builds(spec.placement, self._scheduler.gpu_images),
+            tolerations=constraints.tolerations + self._cluster.state.default_tolerations,
+        )
         if admission := self._cluster.state.admissions.get((uid, make_admission_key(spec))):
             constraints = replace(constraints, admission=admission)
         preempts = priority_class.preempts and priority_class.value > self._lowest_occupant

@@ -35,6 +35,8 @@ class TenantPolicy:
     """In addition to the built-in ones, as are `folders`."""
     folders: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
+    secret_namespaces: tuple[str, ...] = ()
+    """The namespaces whose ensembles may use any of their Secrets."""
 
     @classmethod
     def from_settings(cls, settings: Settings) -> TenantPolicy:
@@ -46,11 +48,12 @@ class TenantPolicy:
             variables=split_list(settings.placement_env),
             folders=split_list(settings.placement_mount_paths),
             secrets=split_list(settings.placement_secrets),
+            secret_namespaces=split_list(settings.placement_secret_namespaces),
         )
 
     def find_violation(self, namespace: str, spec: EnsembleSpec) -> Blocker | None:
         """Return why a spec may get no pods in a namespace, or None if it is allowed."""
-        messages = list(self._check_secrets(spec))
+        messages = list(self._check_secrets(namespace, spec))
         # An author who may choose the image can already set any variable and add any file.
         if not _is_listed(namespace, self.custom_code_namespaces):
             fields = spec.custom_code_fields + (() if self.allow_pickle else spec.pickle_fields)
@@ -72,12 +75,13 @@ class TenantPolicy:
             if not any(map(path.is_relative_to, _ALLOWED_FOLDERS + self.folders)):
                 yield f"volumeMounts[{i}].mountPath: {_explain_unlisted(mount.mount_path, 'mountPaths')}"
 
-    def _check_secrets(self, spec: EnsembleSpec) -> Iterator[str]:
+    def _check_secrets(self, namespace: str, spec: EnsembleSpec) -> Iterator[str]:
         for field, secret in _list_secrets(spec.placement):
             if secret in _list_storage_secrets(spec):
                 yield f"{field}: got '{secret}', a storage Secret, which must not reach the models; use another one"
-            elif not _is_listed(secret, self.secrets):
-                yield f"{field}: {_explain_unlisted(secret, 'secrets')}"
+            elif not (_is_listed(secret, self.secrets) or _is_listed(namespace, self.secret_namespaces)):
+                alternative = f"or namespace {namespace} to placementPolicy.secretNamespaces"
+                yield f"{field}: {_explain_unlisted(secret, 'secrets')}, {alternative}"
 
 
 def _list_secrets(placement: Placement) -> Iterator[tuple[str, str]]:

@@ -9,7 +9,7 @@ from pathlib import Path
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.api.signature import list_breaking_changes
-from ensemble_operator.manifests.revision import check_fixed_fields
+from ensemble_operator.manifests.revision import check_fixed_fields, check_rollout_settings
 from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.errors import ManifestError
 from ensemblectl.local.training.wheels import PACKAGES
@@ -46,7 +46,14 @@ def find_restart_cause(folder: Path, draft: Path, warnings: list[str]) -> str | 
     if changes:
         warnings.append(f"clients of the earlier version would notice: {'; '.join(changes[:_MAX_CHANGES])}")
     has_other_wheels = _read_wheels(folder) != _read_wheels(draft)
-    return check_fixed_fields(earlier, new) or ("your own packages have changed" if has_other_wheels else "")
+    cause = check_fixed_fields(earlier, new) or check_rollout_settings(new)
+    return cause or ("your own packages have changed" if has_other_wheels else "")
+
+
+def has_update_reserve(folder: Path) -> bool:
+    """Return whether the pods of the version in a folder have what they need to load its successor in place."""
+    spec = read_spec(folder)
+    return spec is not None and spec.rollout.reserves_for_updates
 
 
 def _list_client_changes(earlier: ItemSignature, new: ItemSignature) -> Iterator[str]:

@@ -53,6 +53,7 @@ def test_update_on_a_full_node_waits_for_another(fleet, rollout):
     fleet.roll_out("model", NEW_IMAGE)
     assert measure_gap(fleet, 60) == 0
     assert fleet.get_status("model")["reason"] == "AwaitingNodes"
+    assert "add a node" in fleet.get_status("model")["problems"][0]["remedy"]
     fleet.restart_operator()
 
     assert measure_gap(fleet, 120) == 0

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 from pydantic import ValidationError
 
+from ensemble_operator.api.common_metadata import EnsembleDefaults
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.placement import Placement
 from ensemble_operator.controller.decision import Decision
@@ -117,11 +118,13 @@ def test_all_our_variables_and_mounts_are_reserved() -> None:
         (mount("/usr/local/nvidia/lib"), {"custom_code_namespaces": ("t*",)}),
         (mount("/data", secret={"secretName": "s"}), {"secrets": ("s",)}),
         (set_variable("TZ", valueFrom={"secretKeyRef": {"name": "s", "key": "k"}}), {"secrets": ("s",)}),
+        (set_variable("TZ", valueFrom={"secretKeyRef": {"name": "s", "key": "k"}}), {"secret_namespaces": ("te*",)}),
     ],
 )
 def test_only_the_administrator_extends_the_lists(placement: Body, extension: Body) -> None:
     spec = adapt(placement).spec
-    assert TenantPolicy(custom_code_namespaces=("other",)).find_violation("team", spec).reason == "PlacementNotAllowed"
+    for_others = TenantPolicy(custom_code_namespaces=("other",), secret_namespaces=("other",))
+    assert for_others.find_violation("team", spec).reason == "PlacementNotAllowed"
     assert TenantPolicy(**extension).find_violation("team", spec) is None
     assert hash_version(spec, DIGESTS) != hash_version(adapt({}).spec, DIGESTS)
 
@@ -129,7 +132,27 @@ def test_only_the_administrator_extends_the_lists(placement: Body, extension: Bo
 @pytest.mark.parametrize("secret", ["reader", "writer"])
 def test_storage_secret_never_reaches_the_models(secret: str) -> None:
     spec = adapt(mount("/data", secret={"secretName": secret})).spec
-    assert "storage Secret" in TenantPolicy(("*",), secrets=("*",)).find_violation("team", spec).message
+    lenient = TenantPolicy(("*",), secrets=("*",), secret_namespaces=("*",))
+    assert "storage Secret" in lenient.find_violation("team", spec).message
+
+
+def test_secrets_and_code_are_allowed_separately() -> None:
+    reference = {"secretKeyRef": {"name": "s", "key": "k"}}
+    spec = adapt(set_variable("LD_PRELOAD", valueFrom=reference)).spec
+    assert "env[0].name" in TenantPolicy(secret_namespaces=("team",)).find_violation("team", spec).message
+    assert "secretNamespaces" in TenantPolicy(custom_code_namespaces=("team",)).find_violation("team", spec).message
+
+
+def test_scoring_job_gets_the_common_metadata_and_the_defaults() -> None:
+    defaults = EnsembleDefaults(labels={"team": "all", "site": "eu"}, runtime_class_name="nvidia")
+    scored = make_ensemble(commonMetadata={"labels": {"team": "fraud", "kueue.x-k8s.io/queue-name": "serving"}})
+    settings = replace(IMAGES, defaults=defaults)
+    job = build_scoring_job(scored, (), ["s3://b/rows"], "s3://b/out", (), JobOptions(), settings)
+
+    pod = job["spec"]["template"]
+    assert pod["spec"]["runtimeClassName"] == "nvidia"
+    for labels in (job["metadata"]["labels"], pod["metadata"]["labels"]):
+        assert (labels["team"], labels["site"]) == ("fraud", "eu") and "kueue.x-k8s.io/queue-name" not in labels
 
 
 def test_pickle_with_modules_is_custom_code_on_request() -> None:
