@@ -297,16 +297,10 @@ def _add_held_gpus(offer: GpuOffer, kept: Collection[Device]) -> GpuOffer:
     use are ignored. Each added device-plugin GPU displaces a free one of its type; for DRA GPUs, the claims record the
     usage.
     """
-    there, ours = {device.name: device for device in offer.devices}, {device.name for device in kept}
-    missing = {}
-    for device in kept:
-        if device.name in offer.barred:
-            continue
-        offered = there.get(device.name)
-        if offered is None or (device.uuid is None and offered.type != device.type):
-            missing[device.name] = device
+    missing = _find_missing_gpus(offer, kept)
     if not missing:
         return offer
+    there, ours = {device.name: device for device in offer.devices}, {device.name for device in kept}
     overcommitted_resources = set()
     for device in missing.values():
         if device.uuid is not None or device.name in there:
@@ -319,11 +313,27 @@ def _add_held_gpus(offer: GpuOffer, kept: Collection[Device]) -> GpuOffer:
         else:
             overcommitted_resources.add(get_resource_name(device))
     devices = tuple(device for _, device in sorted((there | missing).items()))
-
     # kube-scheduler only counts such GPUs. While pods hold more than are allocatable, stopping one frees none.
-    anonymous = (device for device in devices if device.uuid is None)
-    overcommitted = {device.name for device in anonymous if get_resource_name(device) in overcommitted_resources}
+    overcommitted = _list_slots(devices, overcommitted_resources)
     return _close_gpus(replace(offer, devices=devices), overcommitted.union(missing))
+
+
+def _list_slots(devices: Iterable[Device], resources: Collection[str]) -> set[str]:
+    """Return the names of the device-plugin GPUs of these extended resources."""
+    anonymous = (device for device in devices if device.uuid is None)
+    return {device.name for device in anonymous if get_resource_name(device) in resources}
+
+
+def _find_missing_gpus(offer: GpuOffer, kept: Iterable[Device]) -> dict[str, Device]:
+    """Return, by name, the GPUs of our pods that an offer lacks or describes with another type."""
+    offered = {device.name: device for device in offer.devices}
+    missing = {}
+    for device in kept:
+        namesake = offered.get(device.name)
+        is_missing = namesake is None or (device.uuid is None and namesake.type != device.type)
+        if is_missing and device.name not in offer.barred:
+            missing[device.name] = device
+    return missing
 
 
 def _close_gpus(offer: GpuOffer, names: set[str]) -> GpuOffer:

@@ -159,8 +159,8 @@ def offer_published_gpus(
             others = used - {device.name} if ours and device.shareable else used
             if device.name in others or device.broken or "NoExecute" in device.taints:
                 barred.setdefault(device.node, set()).add(device.name)
-            is_claimed = device.name in used or (driver, name, device.name) in releasing
-            if is_claimed or "NoSchedule" in device.taints or pool.missing:
+            is_releasing = (driver, name, device.name) in releasing
+            if any((device.name in used, is_releasing, "NoSchedule" in device.taints, pool.missing)):
                 closed.setdefault(device.node, set()).add(device.name)
             reason = _explain_exclusion(device, schema, ours, pool, others, reserve_bytes)
             if reason is None and device.name in offered:

@@ -144,13 +144,17 @@ def build_scoring_job(
         "labels": labels | ({"kueue.x-k8s.io/queue-name": options.queue} if options.queue else {}),
         "annotations": {CONFIG: hash_json([_dump_manifest(ensemble, ()), pod, options.queue], 16)},
     }
-    body: Object = {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": job}
-    for common in filter(None, (ensemble.spec.common_metadata, settings.defaults)):
+    body = {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": job}
+    _add_common_metadata(body, ensemble.spec, settings)
+    return body
+
+
+def _add_common_metadata(body: Object, spec: EnsembleSpec, settings: PodSettings) -> None:
+    for common in filter(None, (spec.common_metadata, settings.defaults)):
         # Only `--queue` decides whether a Job waits in a queue.
         common_labels = _omit_queue_labels(common.labels or {})
         for target in (body, body["spec"]["template"]):
             target["metadata"] = common.model_copy(update={"labels": common_labels}).add_to(target["metadata"])
-    return body
 
 
 def _omit_queue_labels(labels: Mapping[str, str]) -> dict[str, str]:

@@ -94,11 +94,7 @@ def assign_transform_cores(
         devices = get_device_limit(demand.spec, problem, max_devices)
         if all(device.kind is DeviceKind.CPU for device in problem.devices):
             devices = min(devices, demand.default_cpu_devices or devices)
-        cores = _choose_cores(problem, devices, usable, held)
-        if demand.default_cpu_devices and not stage.has_fixed_workers and _is_on_cpus(problem):
-            # The default size covers the whole replica. The transforms share the members' cores, and get the rest.
-            spare_devices = max(0, demand.default_cpu_devices - devices)
-            cores = min(cores, spare_devices * demand.constraints.cores_per_device)
+        cores = _limit_to_default_size(demand, problem, devices, _choose_cores(problem, devices, usable, held))
         if demand.constraints.millis is not None and not stage.has_fixed_workers:
             cores = min(cores, _count_quota_cores(demand, problem, devices, pods))
     return replace(problem, transform=replace(stage, cores=cores))
@@ -142,6 +138,15 @@ def _choose_cores(problem: Problem, devices: int, nodes: Sequence[Node], held: i
     if DeviceKind.SIMULATED in kinds:  # no ledger places such a pod, and it has no core otherwise
         available = max(1, available)
     return min(wanted, available)
+
+
+def _limit_to_default_size(demand: Demand, problem: Problem, devices: int, cores: int) -> int:
+    """Return the transforms' cores within the default size of a CPU replica. They also share those of the members."""
+    assert problem.transform is not None
+    if not demand.default_cpu_devices or problem.transform.has_fixed_workers or not _is_on_cpus(problem):
+        return cores
+    spare_devices = max(0, demand.default_cpu_devices - devices)
+    return min(cores, spare_devices * demand.constraints.cores_per_device)
 
 
 def _is_on_cpus(problem: Problem) -> bool:
