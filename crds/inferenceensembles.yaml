@@ -1274,10 +1274,13 @@ spec:
                     fieldPath: .options
                   - rule: self.type != 'Functions' || !has(dyn(self).options) || size(dyn(self).options) == ['inputs', 'outputs',
                       'batched', 'postprocess', 'predict', 'namedResults', 'sentRecords', 'exactResults', 'listRecords', 'sideEffects',
-                      'stateful', 'gpu', 'varyingResults', 'named_results', 'sent_records', 'exact_results', 'list_records',
-                      'side_effects', 'varying_results'].filter(name, dyn(self).options[?name].hasValue()).size()
+                      'stateful', 'variables', 'requiredVariables', 'externalPaths', 'writtenPaths', 'writesFolder', 'discardWrites',
+                      'gpu', 'varyingResults', 'named_results', 'sent_records', 'exact_results', 'list_records', 'side_effects',
+                      'required_variables', 'external_paths', 'written_paths', 'writes_folder', 'discard_writes', 'varying_results'].filter(name,
+                      dyn(self).options[?name].hasValue()).size()
                     message: unknown option; Functions has inputs, outputs, batched, postprocess, predict, namedResults, sentRecords,
-                      exactResults, listRecords, sideEffects, stateful, gpu, varyingResults
+                      exactResults, listRecords, sideEffects, stateful, variables, requiredVariables, externalPaths, writtenPaths,
+                      writesFolder, discardWrites, gpu, varyingResults
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Letterbox' || !has(dyn(self).options) || size(dyn(self).options) == ['fill', 'variableInputs',
@@ -1399,6 +1402,19 @@ spec:
 
                         - stateful <boolean>: The functions keep state between records, so `serving.transformWorkers` defaults
                         to 1. Default: false.
+
+                        - variables <object>: Defaults of environment variables. The server''s own environment wins.
+
+                        - requiredVariables <array>: Environment variables without which a replica does not start.
+
+                        - externalPaths <array>: Paths that the functions read in place. A replica needs each to start.
+
+                        - writtenPaths <array>: Files that the functions write, and folders, which end with a slash.
+
+                        - writesFolder <string>: The folder that keeps what a project writes in its own. Default with `up`:
+                        `written`, beside the manifest.
+
+                        - discardWrites <boolean>: Written files may be lost where a replica cannot keep them. Default: false.
 
                         - gpu <object>: The workers of `predict` run on GPUs, with all its models.
 
@@ -3186,9 +3202,7 @@ spec:
                               pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                               type: string
                             readOnly:
-                              description: Claims are always read-only.
-                              enum:
-                              - true
+                              description: 'Default: true. Set false for the files that saved functions write.'
                               type: boolean
                           required:
                           - claimName
@@ -3235,7 +3249,7 @@ spec:
                           pattern: ^\.?[-A-Za-z0-9_][-A-Za-z0-9_.]*(/\.?[-A-Za-z0-9_][-A-Za-z0-9_.]*)*$
                           type: string
                         readOnly:
-                          description: Whether an emptyDir is read-only. Other volumes always are.
+                          description: Whether a writable volume is mounted read-only.
                           type: boolean
                       required:
                       - name

@@ -123,7 +123,12 @@ class ClaimVolume(Schema):
     """A PersistentVolumeClaim as a volume."""
 
     claim_name: ObjectName = Field(description="Name of the claim.")
-    read_only: Literal[True] | None = base.optional("Claims are always read-only.")
+    read_only: bool | None = base.optional("Default: true. Set false for the files that saved functions write.")
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether the pods may write to the claim."""
+        return self.read_only is False
 
 
 class EmptyDirVolume(Schema):
@@ -159,7 +164,7 @@ class VolumeMount(Schema):
     name: _VolumeName = Field(description="Name of an entry of `volumes`.")
     mount_path: MountPath = Field(description="Absolute path in the container.")
     sub_path: _RelativePath | None = base.optional("Part of the volume to mount.")
-    read_only: bool | None = base.optional("Whether an emptyDir is read-only. Other volumes always are.")
+    read_only: bool | None = base.optional("Whether a writable volume is mounted read-only.")
 
     @model_validator(mode="after")
     def _check_path(self) -> Self:

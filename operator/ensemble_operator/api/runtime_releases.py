@@ -24,10 +24,14 @@ RUNTIME_TOO_OLD = "RuntimeTooOld"
 """The reason of a condition, if a runtime rejects what a later release has added."""
 
 NEWER_FIELDS: Mapping[str, int] = {
+    "transforms.options.discardWrites": 10,
+    "transforms.options.externalPaths": 10,
     "transforms.options.sideEffects": 10,
     "transforms.options.stateful": 10,
     "transforms.options.variables": 10,
     "transforms.options.requiredVariables": 10,
+    "transforms.options.writesFolder": 10,
+    "transforms.options.writtenPaths": 10,
 }
 """The first release whose runtime accepts a part of the spec.
 

@@ -37,6 +37,7 @@ from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.config import DeviceKind, Serving
 from ensemble_runtime.config.shared_decisions import DECISIONS_VARIABLE
 from ensemble_runtime.config.updates import UPDATE_FILE_VARIABLE
+from ensemble_runtime.errors import ManifestError
 
 CONFIG_FOLDER = "/etc/ensemble"
 CONFIG_FILE = "config.json"
@@ -158,11 +159,18 @@ def _add_user_volume(volumes: list[Object], volume: Volume) -> Object:
         volumes.append(dump_without_defaults(volume) | {"name": name})
         return {"name": name}
     claim = volume.persistent_volume_claim.claim_name
+    is_writable = volume.persistent_volume_claim.is_writable
+    access = {} if is_writable else {"readOnly": True}
     for existing in volumes:  # the kubelet cannot mount a claim that a pod lists twice
-        if existing.get("persistentVolumeClaim", {}).get("claimName") == claim:
-            return {"name": existing["name"], "readOnly": True}
-    volumes.append({"name": name, "persistentVolumeClaim": {"claimName": claim, "readOnly": True}})
-    return {"name": name, "readOnly": True}
+        if existing.get("persistentVolumeClaim", {}).get("claimName") != claim:
+            continue
+        if is_writable:
+            raise ManifestError(
+                f"spec.placement.volumes: claim '{claim}' holds models or is listed twice; write to another claim"
+            )
+        return {"name": existing["name"], "readOnly": True}
+    volumes.append({"name": name, "persistentVolumeClaim": {"claimName": claim, **access}})
+    return {"name": name, **access}
 
 
 def _annotate_disposable_volumes(placement: Placement) -> dict[str, str]:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 from ensemble_operator.api.manifest import Manifest
+from ensemble_runtime.config.transforms.functions import REHEARSAL_VARIABLE
+from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.errors import EnsembleError, VerificationError
 from ensemble_runtime.versions.installed import read_installed_versions
 from ensemblectl.errors import RuntimeEndedError
@@ -24,6 +27,10 @@ def run_stored_check(manifest: Manifest) -> str:
         EnsembleError: It does not start, or its results differ.
     """
     spec = manifest.ensemble.spec
+    options = find_functions_options(spec)
+    for path in options.external_paths if options else ():
+        if not Path(path).exists():
+            return f"was not started, because only a pod has {path}"
     saved = read_current_results(spec)
     if saved is None:
         with start_server(manifest, checks_samples=True):
@@ -37,6 +44,7 @@ def run_stored_check(manifest: Manifest) -> str:
 
 def main() -> None:
     """Check the archive on standard input."""
+    os.environ[REHEARSAL_VARIABLE] = "1"
     folder = Path(tempfile.mkdtemp())
     subprocess.run(["tar", "--extract", "--file=-", "--directory", folder], check=True)
     report = CheckReport(versions=read_installed_versions())

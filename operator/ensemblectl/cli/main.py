@@ -1302,6 +1302,9 @@ def push(
         str | None, typer.Option(metavar="NAME", help="The Secret with which pods download from the destination.")
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="List the files, and upload nothing.")] = False,
+    discard_writes: Annotated[
+        bool, typer.Option("--discard-writes", help="Accept that files which saved functions write end with their pod.")
+    ] = False,
     build_image: Annotated[
         str | None,
         typer.Option(
@@ -1358,7 +1361,7 @@ def push(
     from ensemblectl.push.images.selection import ImageOptions
 
     images = ImageOptions(image, build_image, build_context, builder, base_image, platform, variant)
-    push_ensemble(file, destination, images, secret=secret, dry_run=dry_run)
+    push_ensemble(file, destination, images, secret=secret, dry_run=dry_run, discards_writes=discard_writes)
 
 
 def status(

@@ -24,17 +24,19 @@ from ensemble_runtime.config.sizes import shared_memory_bound
 from ensemble_runtime.config.transforms.spec import is_stateful
 from ensemble_runtime.config.updates import SNAPSHOTS_VARIABLE
 from ensemble_runtime.errors import PortTakenError
+from ensemble_runtime.shm.transform_link import EXIT_SECONDS
 from ensemble_runtime.versions.installed import REPORTED_VARIABLE
 from ensemblectl.client.server import get_json, is_ready
 from ensemblectl.errors import RuntimeEndedError, ServerRefusedError, ServerUnreachableError
 from ensemblectl.host.client import start_subcommand
 from ensemblectl.local.devices import count_local_cores
 from ensemblectl.local.planning import PlanningInput
+from ensemblectl.local.writes import describe_writes_folder
 from ensemblectl.manifest_file import GENERATED
 from ensemblectl.messages import progress
 
 _POLL_SECONDS = 0.05
-_GRACE_SECONDS = 10.0
+_GRACE_SECONDS = EXIT_SECONDS + 5
 
 _MAX_SHARED_MEMORY_BYTES = 2**30
 """Limit on the total shared memory when the number of gateways is chosen automatically."""
@@ -82,7 +84,7 @@ class RuntimeProcess:
         self.url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{config.listen.port}"
 
         arguments = [] if updates is None else ["--updates", str(updates)]
-        variables = {REPORTED_VARIABLE: "1"}
+        variables = {REPORTED_VARIABLE: "1", **describe_writes_folder(config)}
         if updates is not None:
             variables[SNAPSHOTS_VARIABLE] = str(updates.with_name("snapshots"))
         elif _is_from_save(config):

@@ -48,6 +48,8 @@ class SaveReport:
     """For a project: one line for what is stored, and one for each reason to leave files out."""
     variables: Sequence[str] = ()
     """One line for the environment variables with a default, and one for the required ones."""
+    paths: Sequence[str] = ()
+    """One line for the paths that a server reads in place, and one for those that it writes."""
     side_effect: str | None = None
     """The first one that a record has had. The functions then run only for a client's record."""
     has_outside_effects: bool = False
@@ -74,6 +76,7 @@ class SaveReport:
                 "`serving.transformWorkers`"
             )
         lines += self.project
+        lines += self.paths
         lines += self.variables
         lines.append(f"the folder holds {self.records:,} records of `data`; `push` uploads those that replicas check")
         if self.devices:

@@ -34,7 +34,9 @@ from ensemblectl.saving.observing.separate import observe_separate_functions
 from ensemblectl.saving.packing.capture.findings import Captures, collect_captures, get_captures
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import to_object_name
+from ensemblectl.saving.reading.project import UsedPaths
 from ensemblectl.saving.reading.sample import Sample
+from ensemblectl.saving.reading.variables import Variables
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.running.user_state import preserve_changing_state, preserve_user_state
 from ensemblectl.saving.tensors.limits import describe_columns, list_limits
@@ -115,9 +117,8 @@ def _write_folder(
         cases = observation.cases or list_cases(plain, signature, rule, len(observation.runs))
         spec = writer.write_spec(stored, cases, explanation, warnings)
         captures.check_credentials()
-        variables = captures.select_variables() if project is None else project.variables
-        if signature.has_transform:
-            spec["transforms"][0]["options"] |= variables.dump_options()
+        variables, paths = _find_surroundings(observation, workspace.sample)
+        _add_options(spec, variables.dump_options() | paths.dump_options())
         warnings += list_unchecked_steps(writer.write_manifest(spec, cases))
 
     check = ServerCheck(None)
@@ -169,6 +170,7 @@ def _write_folder(
         padding=describe_paddings(plain, observation.signature),
         speedups=speedups,
         variables=variables.describe(),
+        paths=paths.describe(),
         side_effect=workspace.ledger.side_effect if plain.is_sealed else None,
         has_outside_effects=workspace.ledger.has_outside_effects,
         state=workspace.ledger.state,
@@ -187,6 +189,20 @@ def _explain_record_limit(workspace: Workspace, observation: Observation, cases:
     if observation.plain.definition.project is not None and not ledger.has_side_effects:
         return f"`save` limits its time, and has compared the stored copy with the project on {len(ledger.counts):,}"
     return "`save` limits its time and its memory"
+
+
+def _add_options(spec: dict[str, Any], options: Mapping[str, Any]) -> None:
+    """Models without functions have no transform."""
+    for transform in spec.get("transforms", ()):
+        transform["options"] |= options
+
+
+def _find_surroundings(observation: Observation, sample: Sample) -> tuple[Variables, UsedPaths]:
+    """Return what the functions need from a server. The survey of a project has found it."""
+    project = observation.plain.definition.project
+    if project is not None:
+        return project.variables, project.paths
+    return get_captures().select_variables(), get_captures().describe_paths(sample.records)
 
 
 @contextmanager

@@ -40,6 +40,7 @@ from ensemblectl.errors import ServerRefusedError
 from ensemblectl.host.client import start_subcommand
 from ensemblectl.local.models import fetch_transform_file
 from ensemblectl.local.runtime_log import LogForwarder, filter_log
+from ensemblectl.local.writes import describe_writes_folder
 
 _MIN_THREADS, _MAX_THREADS = 3, 64
 _ALL_CONNECTIONS = 256
@@ -158,6 +159,7 @@ class DirectRunner:
         self.takes_columns = traits.takes_frames
         chain = dict(describe_chain(spec)) | {"serving": spec.serving}
         self._request = FramesRequest(**chain, verification=spec.verification)
+        self._variables = describe_writes_folder(spec)
         self._model = model
         self._writes_json = writes_json
         self._process = ExitStack()
@@ -171,7 +173,9 @@ class DirectRunner:
         ours, theirs = socket.socketpair()
         self._connection = self._process.enter_context(Connection(ours.detach()))
         with theirs:
-            subcommand = start_subcommand(FRAMES, self._request, output=theirs.fileno(), log=log.descriptor)
+            subcommand = start_subcommand(
+                FRAMES, self._request, output=theirs.fileno(), log=log.descriptor, variables=self._variables
+            )
             self._process.enter_context(subcommand)
         try:
             return bool(self._connection.recv())

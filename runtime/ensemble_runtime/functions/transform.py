@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from typing import Any, NamedTuple, cast
 
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, FunctionsOptions
+from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, PROJECT_ROLE, FunctionsOptions
 from ensemble_runtime.devices.placement import apply_placement
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.archive import PLACEMENT_KEY, read_archive, read_layout
@@ -25,6 +25,7 @@ from ensemble_runtime.functions.sample_nulls import read_record_layout
 from ensemble_runtime.functions.sent_frames import build_frame
 from ensemble_runtime.functions.sent_records import RecordReader, SentRecord
 from ensemble_runtime.functions.signatures import has_params, unwrap_function
+from ensemble_runtime.functions.surroundings import Surroundings
 from ensemble_runtime.functions.tables import SentTable
 from ensemble_runtime.tables.sent_records import Params
 from ensemble_runtime.transforms.base import (
@@ -55,6 +56,10 @@ class SavedFunctions(Transform[FunctionsOptions]):
     def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:
         super().__init__(options, context)
         apply_variables(options.variables, options.required_variables)
+        surroundings = Surroundings.from_options(options)
+        surroundings.require_external_paths()
+        if PROJECT_ROLE not in context.files:
+            surroundings.prepare_pickled_writes()
         with zipfile.ZipFile(context.files[FUNCTIONS_ROLE]) as archive:
             root = zipfile.Path(archive)
             self.layout = EnsembleLayout.model_validate_json(read_layout(root, context.files))

@@ -40,6 +40,10 @@ class TransformTable:
         # The supervisor.
         self.is_running = allocator.words(WORKER_SETS)
         """By set: 1 from its start until all its processes have exited."""
+        self.is_stopping = allocator.words(1)
+        """1 once the runtime stops regularly, so that the gateways' exit is no crash."""
+        self.retired_since = allocator.words(WORKER_SETS)
+        """By set: since when no version needs it, in CLOCK_MONOTONIC nanoseconds. Otherwise 0."""
         self.pids = allocator.words(count)
         self.restarts = allocator.words(count)
         self.killed_pids = allocator.words(count)

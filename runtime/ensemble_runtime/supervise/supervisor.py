@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import secrets
 import select
@@ -39,6 +40,7 @@ from ensemble_runtime.members.loader import list_needless_modules, preload_modul
 from ensemble_runtime.shm.arena import SERVICES, Arena, fit_default_queue, gateway_roles
 from ensemble_runtime.shm.codes import FAILED, READY, STARTING
 from ensemble_runtime.shm.doorbells import Doorbells
+from ensemble_runtime.shm.transform_link import EXIT_SECONDS
 from ensemble_runtime.shm.transform_table import WORKER_SETS, format_transform_role
 from ensemble_runtime.storage.cache import FetchedModel, fetch, fetch_member
 from ensemble_runtime.storage.named_libraries import list_named_libraries
@@ -75,6 +77,7 @@ from ensemble_runtime.supervise.transform_workers import (
     find_hung_transform_workers,
     is_worker_needed,
     kill_children,
+    list_ending_pids,
     read_load_error,
     reconcile_worker_sets,
     record_transform_exit,
@@ -230,6 +233,7 @@ class Supervisor:
         self._unserved = False
         """Whether some member has no worker now."""
         self._stopping, self._kill_at = False, 0.0
+        self._kill_workers_at = math.inf
         arena.starting[0] = 1
         if updater is None:
             arena.versions.set_first_models(models)
@@ -269,8 +273,17 @@ class Supervisor:
                 self.updater.step()
             if self._dead_gateways and not self._records[COMBINER].pid and not self._list_orphaned_pids():
                 self._recover_dead_gateways()
-            if self._stopping and (not self._gateway_pids() or time.monotonic() > self._kill_at):
+            if self._stopping and self._has_stopped():
                 return 0
+
+    def _has_stopped(self) -> bool:
+        """Return whether the gateways have drained, and the saved functions have ended, or their time is over."""
+        now = time.monotonic()
+        if self._gateway_pids() and now <= self._kill_at:
+            return False
+        self._signal_gateways(signal.SIGKILL)  # a worker ends when its connection closes
+        self._kill_workers_at = min(self._kill_workers_at, now + EXIT_SECONDS)
+        return not list_ending_pids(self.arena, self.arena.transforms.workers) or now > self._kill_workers_at
 
     def _wait(self, wakeup: socket.socket) -> None:
         sources = select.poll()  # `select` supports only the first 1,024 descriptors
@@ -294,9 +307,11 @@ class Supervisor:
     def _stop(self) -> None:
         if self._stopping:
             self._kill_at = 0.0
+            self._kill_workers_at = 0.0
             return
         logger.info("stopping")
         self._stopping = True
+        self.arena.transforms.is_stopping[0] = 1
         self._kill_at = time.monotonic() + self.arena.config.serving.drain_ms / 1000 + 2
         self.listeners.close()
         self._signal_gateways(signal.SIGTERM)

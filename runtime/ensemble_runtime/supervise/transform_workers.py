@@ -6,13 +6,14 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 
+from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import EnsembleError, StartupError
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE
+from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE, EXIT_SECONDS
 from ensemble_runtime.shm.transform_table import WORKER_SETS, format_transform_role
 from ensemble_runtime.supervise.processes import ProcessRecord, describe_status, error_from_exit_code, kill
 from ensemble_runtime.supervise.program_server import ProgramServer
@@ -58,9 +59,17 @@ def reconcile_worker_sets(
 
 def _stop_worker_set(arena: Arena, worker_set: int, processes: Sequence[ProcessRecord]) -> None:
     table = arena.transforms
+    running = {record.pid for record in processes}
+    ending = running.intersection(list_ending_pids(arena, table.list_set(worker_set)))
+    if table.is_running[worker_set] and not table.retired_since[worker_set]:
+        table.retired_since[worker_set] = time.monotonic_ns()
+        for pid in ending:
+            os.kill(pid, signal.SIGTERM)
+    has_time = time.monotonic_ns() - table.retired_since[worker_set] < EXIT_SECONDS * 1e9
     for record in processes:
         record.due = None
-        if record.pid:
+        is_spared = has_time and record.pid in ending
+        if record.pid and not is_spared:
             kill(record.pid)
     has_processes = any(record.pid or record.fork_requested for record in processes)
     if has_processes or not table.is_running[worker_set]:
@@ -78,7 +87,15 @@ def _stop_worker_set(arena: Arena, worker_set: int, processes: Sequence[ProcessR
         TuningCache().move_to(cache)
     table.has_stopped_merging[worker_set] = 0
     table.has_stopped_padding[worker_set] = 0
+    table.retired_since[worker_set] = 0
     table.is_running[worker_set] = 0
+
+
+def list_ending_pids(arena: Arena, workers: Iterable[int]) -> list[int]:
+    """Return those of some workers that end their program by themselves at a regular stop; see `Lifetime`."""
+    table = arena.transforms
+    pids = [table.pids[worker] for worker in workers if table.ready[worker]]
+    return pids if pids and find_functions_options(arena.config) is not None else []
 
 
 def demote_crashed_engine(arena: Arena, worker_set: int, status: int) -> bool:

@@ -122,3 +122,10 @@ def publish(filesystem: Any, content: IO[bytes], path: str) -> None:
         partial.replace(target)
     finally:
         partial.unlink(missing_ok=True)
+
+
+def can_write(path: Path) -> bool:
+    """Create the folder of a file, and return whether the file can be written."""
+    with contextlib.suppress(OSError):
+        path.parent.mkdir(parents=True, exist_ok=True)
+    return os.access(path if path.exists() else path.parent, os.W_OK)

@@ -6,9 +6,12 @@ import json
 import logging
 import re
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime
 
 _STANDARD = set(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
+_OWN_LOGGER = "ensemble_runtime"
 _URL_CREDENTIALS = re.compile(r"(?<=://)[^\s/:\"]{0,256}:[^\s/\"]{1,4096}@")
 
 
@@ -39,3 +42,21 @@ def log_to_stderr(level: str, formatter: logging.Formatter | None = None) -> Non
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(formatter or JsonFormatter())
     logging.basicConfig(level=level, handlers=[handler], force=True)
+
+
+@contextmanager
+def release_root_logger() -> Iterator[None]:
+    """Leave the root logger to the program that the block loads. `basicConfig` does nothing if it has a handler."""
+    root, own = logging.getLogger(), logging.getLogger(_OWN_LOGGER)
+    if own.propagate and root.handlers:
+        own.handlers, root.handlers = root.handlers, []
+        own.propagate = False
+        own.setLevel(root.level)
+        root.setLevel(logging.WARNING)
+        logging.lastResort = own.handlers[0]  # for a program without a setup
+    try:
+        yield
+    finally:
+        for name in list(root.manager.loggerDict):
+            if name.partition(".")[0] == _OWN_LOGGER:
+                logging.getLogger(name).disabled = False  # `dictConfig` disables all loggers that it does not name

@@ -14,7 +14,7 @@ from ensemble_runtime.compare.member_digests import MemberDigests
 from ensemble_runtime.config.transforms.spec import Transformable, list_transform_files
 from ensemble_runtime.config.verification import dump_tensor_settings, hash_member
 
-_IGNORED_OPTIONS = {"required_variables"}
+_IGNORED_OPTIONS = {"discard_writes", "external_paths", "required_variables", "writes_folder", "written_paths"}
 
 
 def hash_members(ensemble: Transformable) -> dict[str, MemberDigests]:

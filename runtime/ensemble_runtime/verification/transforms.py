@@ -14,7 +14,7 @@ from ensemble_runtime.compare.samples import REPLICA_REQUESTS, read_samples
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
-from ensemble_runtime.config.transforms.spec import has_gpu_function, has_side_effects
+from ensemble_runtime.config.transforms.spec import find_functions_options, has_gpu_function, has_side_effects
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.errors import VerificationError
 from ensemble_runtime.storage.cache import FetchedModel, verified_path
@@ -36,6 +36,7 @@ logger = logging.getLogger(__name__)
 
 _RUN_SECONDS = 30.0
 """No further request starts after this time."""
+_MODEL = "model"
 _PREPROCESSING = "the preprocessing"
 _REMEDY = (
     "it may depend on a package's version, a file, the environment or the time; restore those, or remove "
@@ -122,7 +123,9 @@ class TransformCheck:
         for paired in self._own_outputs.values():
             comparison = paired.compare(tolerances.FP32)
             if comparison.is_mismatch:
-                mismatches.append(StepMismatch.from_comparison(f"model '{paired.name}'", comparison, reads_clock=False))
+                mismatches.append(
+                    StepMismatch.from_comparison(f"{_MODEL} '{paired.name}'", comparison, reads_clock=False)
+                )
         for paired in self._results.values():
             comparison = paired.compare(self._result_tolerance)
             if comparison.is_mismatch:
@@ -205,13 +208,18 @@ def check_transforms(
             cpu_deadline = min(cpu_deadline, time.process_time() + cpu_seconds)
         if time.monotonic() > deadline or time.process_time() > cpu_deadline:
             break
-    _report(check)
+    _report(check, config)
     return check.checked_records > 0
 
 
-def _report(check: TransformCheck) -> None:
+def _report(check: TransformCheck, config: RuntimeConfig) -> None:
     mismatches = check.list_mismatches()
+    options = find_functions_options(config)
+    reads_external_paths = options is not None and bool(options.external_paths)
     for mismatch in mismatches:
+        if reads_external_paths and not mismatch.step.startswith(_MODEL):  # another job may have updated them
+            logger.warning("%s reads `externalPaths`, and is unverified: %s", mismatch.step, mismatch.cause)
+            continue
         if not mismatch.reads_clock:
             raise VerificationError(f"{mismatch}; {_REMEDY}")
         logger.warning("%s", mismatch)

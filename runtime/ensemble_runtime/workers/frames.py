@@ -8,6 +8,7 @@ from __future__ import annotations
 import gc
 import json
 import os
+import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
@@ -20,21 +21,25 @@ import numpy as np
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.commands.frames import FrameCall, FrameFailure, FrameResults, FramesRequest
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.transforms.functions import REPLICA_VARIABLE
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.binding import hide_gpus
 from ensemble_runtime.devices.threads import limit_program_threads
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.functions.lifetime import Lifetime
 from ensemble_runtime.functions.predict.transform import PredictFunction
 from ensemble_runtime.functions.result_writer import RecordResult
 from ensemble_runtime.functions.row_order import PermutedRowsError
 from ensemble_runtime.functions.sent_frames import build_column_frame
 from ensemble_runtime.functions.transform import RecordFailure
+from ensemble_runtime.shm.transform_link import PENDING_WORK_SECONDS
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.tables.file_records import list_column_records
 from ensemble_runtime.transforms.base import Tensors
 from ensemble_runtime.transforms.records import WHOLE_RESULT, MemberCall, Members, Place, RunContext, join_whole_result
 from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
 from ensemble_runtime.util.fork_safety import ForkWatch
+from ensemble_runtime.util.logs import release_root_logger
 from ensemble_runtime.verification.transforms import check_transforms, is_checked_on_requests
 from ensemble_runtime.workers.transform.check_process import CheckProcess
 
@@ -55,23 +60,27 @@ def serve_frames(request: FramesRequest, cache: Path) -> int:
     connection = Connection(os.dup(1))
     os.dup2(2, 1)  # the function may print
     function = None
-    with suppress(EnsembleError):  # the server then reports the cause
-        function = _load_function(request, cache)
+    os.environ[REPLICA_VARIABLE] = secrets.token_hex(8)  # its records are a client's, so their writes are kept
+    lifetime = Lifetime()
+    with suppress(EnsembleError), release_root_logger():  # the server then reports the cause
+        function = _load_function(request, cache, lifetime)
     gc.freeze()
     with suppress(EOFError, ConnectionError):
         connection.send(function is not None)
         while function is not None:
             connection.send(_run_call(function, connection.recv()))
+    lifetime.end(PENDING_WORK_SECONDS)
     return 0
 
 
-def _load_function(request: FramesRequest, cache: Path) -> PredictFunction | None:
+def _load_function(request: FramesRequest, cache: Path, lifetime: Lifetime) -> PredictFunction | None:
     """Return the checked function, or None if it needs a server: for a member's file, or to check it without a fork."""
     hide_gpus()
     limit_program_threads()
     files = fetch_transform_files(request, cache)
     watch = ForkWatch()
     chain = load_chain(request, files)
+    lifetime.find_files()
     (function,) = chain.transforms
     assert isinstance(function, PredictFunction)
     if function.find_replaced_members(request):

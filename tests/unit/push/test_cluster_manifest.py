@@ -40,6 +40,9 @@ NOT_UPLOADED = {
     "Volume.empty_dir": "within a pod",
     "VolumeMount.mount_path": "within a pod",
     "VolumeMount.sub_path": "within a pod",
+    "FunctionsOptions.external_paths": "within a pod",
+    "FunctionsOptions.written_paths": "within a pod",
+    "FunctionsOptions.writes_folder": "within a pod",
     "TransformSpec.files": "holds TransformFiles",
     "NnUNetOptions.channels_in_one_file": "a Boolean",
 }

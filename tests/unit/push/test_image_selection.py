@@ -76,7 +76,9 @@ def test_version_in_the_file_stops_the_push_before_the_upload(tmp_path: Path, mo
     (tmp_path / "model").write_bytes(pickle.dumps({"_sklearn_version": "1.5.2"}))
 
     with pytest.raises(ModelInvalidError, match=rf"members\[0\].*1\.5\.2.*{IMAGE_SKLEARN}.*--build-image"):
-        push.push_ensemble(tmp_path / "ensemble.yaml", "s3://a", ImageOptions(), secret=None, dry_run=False)
+        push.push_ensemble(
+            tmp_path / "ensemble.yaml", "s3://a", ImageOptions(), secret=None, dry_run=False, discards_writes=False
+        )
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ def describe_break(old: dict[str, Any], new: dict[str, Any]) -> str | None:
         if several in new and several not in old:
             return f"takes only {new[several]}"
     if "enum" in old and "enum" not in new:  # a closed list became open, so only its values were promised
-        old = old | {"maxLength": max(map(len, old["enum"]))}
+        old = old | {"maxLength": max(len(str(value)) for value in old["enum"])}
     for bound, sign in [(bound, 1) for bound in LOWER] + [(bound, -1) for bound in UPPER]:
         if bound in new and (bound not in old or sign * new[bound] > sign * old[bound]):
             return f"has a narrower {bound}: {new[bound]}"

@@ -34,12 +34,15 @@ from ensemblectl.push.files import DATA_FIELDS, SAMPLES_FIELD, Bundle, collect_b
 from ensemblectl.push.images.builder import parse_reference
 from ensemblectl.push.images.selection import ImageOptions, export_context, pin_environment
 from ensemblectl.push.samples import reduce_samples
+from ensemblectl.push.volumes import place_writes
 
 _MAX_ANNOTATION_BYTES = 2**18
 """Client-side `kubectl apply` copies an object into an annotation, which Kubernetes limits to this size."""
 
 
-def push_ensemble(file: Path, destination: str, images: ImageOptions, *, secret: str | None, dry_run: bool) -> None:
+def push_ensemble(
+    file: Path, destination: str, images: ImageOptions, *, secret: str | None, dry_run: bool, discards_writes: bool
+) -> None:
     """Upload the local files of a manifest, and only then print the manifest for a cluster.
 
     Raises:
@@ -62,6 +65,8 @@ def push_ensemble(file: Path, destination: str, images: ImageOptions, *, secret:
     if images.build_context is not None:
         export_context(spec, destination, images, images.build_context)
         return
+    has_own_image = any((images.image, images.base_image, spec.placement.image))
+    place_writes(document, spec, discards_writes=discards_writes, has_own_image=has_own_image)
     remote_fields = [spell(field) for field, _ in find_sources(spec) if field not in bundles]
     if remote_fields:
         note(f"these files are remote, and stay where they are: {format_names(remote_fields)}")

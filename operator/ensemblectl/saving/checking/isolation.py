@@ -17,6 +17,7 @@ import ensemble_operator
 import ensemble_runtime
 import ensemblectl
 from ensemble_runtime.commands.base import DEFAULT_CACHE
+from ensemble_runtime.config.transforms.functions import REHEARSAL_VARIABLE
 from ensemblectl.saving.checking import namespaces
 
 _TRIAL_SECONDS = 60.0
@@ -26,6 +27,7 @@ _TRIAL_SECONDS = 60.0
 class _Isolation:
     environment: Mapping[str, str]
     hidden: Sequence[Path]
+    external: Sequence[Path]
     obstacle: str | None = None
     """Why nothing is hidden."""
 
@@ -36,10 +38,19 @@ _INSTALLED_FOLDERS = [folder for folder in sys.path if folder.endswith(("-packag
 
 
 @contextmanager
-def isolate_checks(originals: Sequence[Path], environment: Mapping[str, str]) -> Iterator[None]:
-    """Hide these paths and the home folder from the checks in the block, and give them the environment of `save`."""
+def isolate_checks(
+    originals: Sequence[Path], environment: Mapping[str, str], external: Sequence[str] = ()
+) -> Iterator[None]:
+    """Hide the originals and the home folder from the checks in the block, but not the paths that are used in place.
+
+    The checks get the environment of `save`.
+    """
     home = [Path(environment["HOME"])] if environment.get("HOME") else []
-    isolation = _Isolation(environment, [path for path in (*originals, *home) if path.name])
+    isolation = _Isolation(
+        {**environment, REHEARSAL_VARIABLE: "1"},
+        [path for path in (*originals, *home) if path.name],
+        list(map(Path, external)),
+    )
     token = _current.set(replace(isolation, obstacle=_find_obstacle(isolation)))
     try:
         yield
@@ -69,7 +80,7 @@ def list_isolation_warnings() -> list[str]:
 
 
 def _isolate(command: Sequence[str], isolation: _Isolation, needed: Sequence[Path]) -> list[str]:
-    kept = [*needed, *_list_own_folders(isolation.environment)]
+    kept = [*needed, *isolation.external, *_list_own_folders(isolation.environment)]
     paths = {"hidden": _resolve(isolation.hidden), "kept": _resolve(kept), "links": _list_links(kept)}
     return [sys.executable, "-I", "-S", namespaces.__file__, json.dumps(paths), *command]
 

@@ -55,9 +55,15 @@ def _start_loopback() -> None:
         fcntl.ioctl(handle, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
 
 
+def _create_mount_point(path: Path, *, is_folder: bool) -> None:
+    (path if is_folder else path.parent).mkdir(parents=True, exist_ok=True)
+    if not path.exists():
+        path.touch()
+
+
 def _hide_paths(hidden: Sequence[str], kept: Sequence[str], links: Mapping[str, str]) -> None:
     """Go from the outside in, so that the innermost decision on a path holds."""
-    descriptors = {path: os.open(path, os.O_PATH) for path in kept if Path(path).is_dir()}
+    descriptors = {path: os.open(path, os.O_PATH) for path in kept}
     is_hidden: dict[Path, bool] = {}
     for path in sorted(map(Path, {*hidden, *descriptors})):
         is_within_hidden = next((is_hidden[parent] for parent in path.parents if parent in is_hidden), False)
@@ -65,8 +71,9 @@ def _hide_paths(hidden: Sequence[str], kept: Sequence[str], links: Mapping[str, 
         if is_hidden[path] == is_within_hidden:
             continue
         if not is_hidden[path]:
-            path.mkdir(parents=True, exist_ok=True)
-            _mount(f"/proc/self/fd/{descriptors[str(path)]}", str(path), "", _MS_BIND | _MS_REC)
+            source = f"/proc/self/fd/{descriptors[str(path)]}"
+            _create_mount_point(path, is_folder=Path(source).is_dir())
+            _mount(source, str(path), "", _MS_BIND | _MS_REC)
         elif path.is_dir():
             _mount("tmpfs", str(path), "tmpfs", 0)
         else:

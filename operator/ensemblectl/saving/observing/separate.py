@@ -52,7 +52,7 @@ def observe_separate_functions(
     data, progress = workspace.data, workspace.progress
     first_pass = WatchedPass(workspace.ledger)
     run_variant = partial(_run_variant, workspace, weighting, first_pass)
-    with record_opened_files(get_captures().paths):
+    with record_opened_files(get_captures().files):
         plain, runs = run_with_fallbacks(definition, workspace.record, run_variant)
     sample = workspace.sample.move_to_front(runs[0].sample.positions[0])
     warnings = list(plain.notes)

@@ -13,6 +13,7 @@ from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.project.loading import load_project
+from ensemble_runtime.functions.surroundings import Surroundings
 from ensemblectl.messages import format_names
 from ensemblectl.saving.checking.isolation import isolate_checks
 from ensemblectl.saving.errors import DependenceError, ReproductionError, SaveError, UnconvertedError
@@ -65,9 +66,11 @@ def build_project(build: BuildRequest) -> SaveReport:
     os.environ.update(build.environment)
     environment = dict(os.environ)
     progress = Progress()
+    contents = build.survey.accesses.history.contents
+    rehearsal = Surroundings(build.paths.external, build.paths.written, contents=contents)
     progress.show("importing the stored copy", is_slow=True)
     try:
-        root = load_project(build.files, build.variables.defaults)
+        root = load_project(build.files, build.variables.defaults, rehearsal)
     except Exception as error:  # the user's code may raise anything
         cause = str(error) if isinstance(error, EnsembleError) else summarize_error(error)
         raise ReproductionError(f"the stored copy cannot be imported: {cause}") from error
@@ -77,7 +80,7 @@ def build_project(build: BuildRequest) -> SaveReport:
     copy = run_copy(build, finder, progress)
     obstacles = _list_obstacles(copy.models, build)
     opened = {name for name, obstacle in obstacles.items() if obstacle in (build.obstacle, _NOT_NAMED, RELOADED)}
-    with isolate_checks(build.originals, environment):
+    with isolate_checks(build.originals, environment, build.paths.external):
         cause = "others cannot be converted"
         for _ in range(_MAX_ROUNDS):
             if copy.recording is None:  # otherwise the records must not run again
@@ -227,6 +230,7 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str]) -> 
         identities={name: model.identity for name, model in members.items()},
         modules=build.survey.modules,
         variables=build.variables,
+        paths=build.paths,
         results=[reference.results[row] for row in rows],
         varying=reference.varying,
         reason=_explain_no_members(request.members, has_models=bool(models)),

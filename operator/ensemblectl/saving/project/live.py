@@ -34,7 +34,7 @@ def find_pickling_obstacle(arguments: Arguments) -> str | None:
         if credentials := captures.list_credentials():
             return f"its pickle would hold {format_names(credentials)}"
         try:
-            with record_opened_files(captures.paths):
+            with record_opened_files(captures.files):
                 for row in range(min(_TRIED_RECORDS, len(arguments.sample.records))):
                     run_watched(definition, program.call, arguments.sample.take([row]), arguments.ledger)
                     if arguments.ledger.has_side_effects:

@@ -10,6 +10,7 @@ from typing import Any
 from ensemble_runtime.functions.project.index import Entry
 from ensemblectl.saving.observing.predict.reference import Reference
 from ensemblectl.saving.project.files.access import Accesses
+from ensemblectl.saving.reading.project import UsedPaths
 from ensemblectl.saving.reading.records.file_records import FileArguments
 from ensemblectl.saving.reading.variables import Variables
 from ensemblectl.saving.running.ledger import RunLedger
@@ -78,5 +79,6 @@ class BuildRequest:
     variables: Variables
     environment: Mapping[str, str]
     """See `ProjectFiles.environment`."""
+    paths: UsedPaths
     obstacle: str | None = None
     """Set if no model is to become a member."""

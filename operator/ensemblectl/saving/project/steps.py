@@ -50,7 +50,14 @@ def save_project(request: Request, survey: Survey) -> SaveReport:
         files = store_project(request, survey, Path(staging, "project.zip"), _count_large_files(request.destination))
         stored = files.stored
         build = BuildRequest(
-            request, survey, stored.files, stored.digests, files.originals, files.variables, files.environment
+            request,
+            survey,
+            stored.files,
+            stored.digests,
+            files.originals,
+            files.variables,
+            files.environment,
+            files.paths,
         )
         try:
             report = _build(build)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from ensemble_runtime.functions.project.index import ProjectIndex
@@ -13,12 +14,14 @@ from ensemblectl.saving.packing.distributions.installed import read_installation
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.files import summary
 from ensemblectl.saving.project.files.archive import ArchiveWriter, StoredProject
-from ensemblectl.saving.project.files.elsewhere import Elsewhere, find_elsewhere, list_named_repositories
+from ensemblectl.saving.project.files.elsewhere import Elsewhere, Scope, find_elsewhere, list_named_repositories
 from ensemblectl.saving.project.files.environment import select_locations, select_variables
+from ensemblectl.saving.project.files.in_place import InPlacePaths
 from ensemblectl.saving.project.files.secret_files import remove_secret_files
 from ensemblectl.saving.project.files.selection import Patterns, Usage, select_files
 from ensemblectl.saving.project.files.texts import Mentions, read_text
 from ensemblectl.saving.project.messages import Request, Survey
+from ensemblectl.saving.reading.project import UsedPaths
 from ensemblectl.saving.reading.variables import Variables
 
 
@@ -34,6 +37,7 @@ class ProjectFiles:
     variables: Variables
     environment: Mapping[str, str]
     """What the checks need beside the environment of `save`, including the secrets of a `.env` file."""
+    paths: UsedPaths
 
 
 def store_project(request: Request, survey: Survey, archive: Path, earlier_large_files: int | None) -> ProjectFiles:
@@ -46,33 +50,40 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
     accesses = survey.accesses
     patterns = Patterns(root, request.include, request.exclude)
     read = {*accesses.list_inputs(), *survey.sources}.difference(request.sent_files)
-    elsewhere = find_elsewhere(root, accesses, survey.packages, request.sent_files, survey.started_ns)
+    scope = Scope(root, accesses, request.sent_files, survey.started_ns)
+    is_included = partial(patterns.matches, patterns=request.include)
+    in_place = InPlacePaths(root, accesses, scope, is_included, has_repeated=not survey.ledger.has_outside_effects)
+    paths = in_place.describe()
+    elsewhere = find_elsewhere(scope, accesses, survey.packages, in_place.covers)
     own_files = [path for path in read if root in path.parents]
     mentions = Mentions()
     mentions.add_files({*own_files, *survey.sources})
     elsewhere.whole_folders.update(list_named_repositories(mentions.literals))
     usage = Usage(read, set(map(Path, accesses.written)), {*request.sent_files, *request.data_files}, mentions)
     selection = select_files(patterns, elsewhere, usage, request.destination.resolve())
+    in_place.remove_from(selection)
     dotenv = remove_secret_files(selection, patterns, usage)
 
     outside = _list_outermost(path for path in (*selection.listings, *selection.stored) if root not in path.parents)
     outside = [path for path in outside if path != root]
-    output_folders = {path for path in elsewhere.written_folders if not selection.listings[path]}
+    output_folders = {path for path in elsewhere.written_folders if not selection.listings.get(path)}
     stored_outside = sorted(set(outside) - output_folders)
     roots = [root, *stored_outside, *elsewhere.whole_folders]
     environment = {**os.environ, **dotenv}
     locations = select_locations(environment, roots, Path.home())
     others = {name: value for name, value in environment.items() if locations.get(name) is None}
     variables = select_variables(others, {*accesses.variables, *mentions.list_variables(others), *dotenv}, roots)
+    written_outside = filter(Path.is_absolute, map(Path, paths.written))  # a rehearsal writes these into its copy
     index = ProjectIndex(
         entry=survey.entry,
+        folder=str(root),
         files=(),
-        relocated=_list_relocated([root, *outside], accesses.named, elsewhere),
+        relocated=_list_relocated([root, *outside, *written_outside], accesses.named, elsewhere),
         locations=locations,
-        rewrites_files=bool(survey.rewritten),
+        rewrites_files=bool({*survey.rewritten, *in_place.list_updated_files()}),
     )
     contents = dict([*_list_texts(selection.stored), *_list_metadata(survey)])
-    writer = ArchiveWriter(selection, contents, earlier_large_files)
+    writer = ArchiveWriter(selection, contents | in_place.list_initial_contents(selection), earlier_large_files)
     stored = writer.write(index, archive, Progress())
     lines = summary.describe_selection(selection, root, stored_outside)
     warnings = [f"the pattern '{pattern}' matches no file of the project" for pattern in selection.unmatched]
@@ -81,7 +92,8 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
             f"{format_names(Path(path).name for path in survey.rewritten)}: each record writes this file, so a replica "
             "runs one record at a time; use `tempfile` for a name of its own"
         )
-    return ProjectFiles(stored, [root, *stored_outside], lines, warnings, variables, {**dotenv, **variables.defaults})
+    environment = {**dotenv, **variables.defaults}
+    return ProjectFiles(stored, [root, *stored_outside], lines, warnings, variables, environment, paths)
 
 
 def _list_texts(paths: Collection[Path]) -> Iterator[tuple[Path, bytes]]:

@@ -7,13 +7,15 @@ import sys
 import time
 import traceback
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.functions.event_loop import wait_for_tasks
 from ensemble_runtime.functions.generators import watch_seeds
-from ensemble_runtime.functions.project.entry import EntryError, call_project, import_entry
+from ensemble_runtime.functions.lifetime import Lifetime
+from ensemble_runtime.functions.project.entry import EntryError, Guard, call_project, import_entry
 from ensemble_runtime.functions.project.index import Entry
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
@@ -32,11 +34,16 @@ from ensemblectl.saving.project.files.access import AccessRecorder
 from ensemblectl.saving.project.files.changes import FileChanges
 from ensemblectl.saving.project.messages import Request, Survey
 from ensemblectl.saving.reading.records.file_records import FileArguments
+from ensemblectl.saving.running.ledger import RunLedger
 from ensemblectl.saving.running.plain import PlainEnsemble
 from ensemblectl.saving.running.repetition import RepetitionWatch
 
 _REPETITION_SECONDS = 2.0
 """`build` repeats all records anyway."""
+_TASK_SECONDS = 2.0
+_MAX_ENDLESS_TASKS = 3
+_EXIT_SECONDS = 1.0
+_EXIT_HANDLER = "the project has an exit handler"
 
 
 def survey_project(request: Request) -> Survey:
@@ -49,14 +56,16 @@ def survey_project(request: Request) -> Survey:
     initial_paths = list(sys.path)
     progress = Progress()
     recorder = AccessRecorder()
+    lifetime = Lifetime()
     watch_seeds()
     progress.show(f"importing {request.entry}", is_slow=True)
     with recorder.record():
-        _import(request.entry)
+        _import(request.entry, _CallCounter(recorder).cover_call)
+    lifetime.find_files()
     changes = FileChanges(recorder.accesses, request.ledger.watch)
     file_arguments, arguments = _choose_file_arguments(request, recorder)
     try:
-        reference, rewritten = _run_sample(request, arguments, recorder, changes, progress)
+        reference, rewritten = _run_sample(request, arguments, recorder, changes, lifetime, progress)
     except SaveError as error:
         raise SaveError(f"{error}{_locate(error.__cause__)}") from error
 
@@ -82,7 +91,12 @@ def survey_project(request: Request) -> Survey:
 
 
 def _run_sample(
-    request: Request, arguments: Arguments, recorder: AccessRecorder, changes: FileChanges, progress: Progress
+    request: Request,
+    arguments: Arguments,
+    recorder: AccessRecorder,
+    changes: FileChanges,
+    lifetime: Lifetime,
+    progress: Progress,
 ) -> tuple[Reference, list[str]]:
     """Return the reference, and `Survey.rewritten`."""
     definition, ledger = arguments.definition, request.ledger
@@ -90,15 +104,54 @@ def _run_sample(
     watch = RepetitionWatch(_list_user_modules, ledger, SUBJECT)
     with recorder.record():
         reference = run_first_pass(definition, sample, progress, ledger, watch)
+    lifetime.find_files()
     changed = changes.list_changed_files()
     if changed and not ledger.has_side_effects:
-        ledger.side_effect = f"function 'predict' writes the file {changed[0].name}"
+        ledger.side_effect = f"{SUBJECT} writes the file {changed[0].name}"
+    elif _has_exit_handlers() and not ledger.has_side_effects:  # one may write what the repetitions have collected
+        ledger.side_effect = _EXIT_HANDLER
     if request.surveyed_rows is None:  # otherwise the live function has been repeated
         with recorder.record():
             reference = repeat_records(definition, sample, reference, ledger, watch, _REPETITION_SECONDS)
-    if ledger.has_outside_effects:
-        return reference, changes.list_rewritten_files()
-    return reference, _find_removed_files(arguments, recorder)
+    if not ledger.has_outside_effects:
+        return reference, _find_removed_files(arguments, recorder)
+    _end_program(lifetime, recorder, changes, ledger)
+    return reference, changes.list_rewritten_files()
+
+
+def _end_program(lifetime: Lifetime, recorder: AccessRecorder, changes: FileChanges, ledger: RunLedger) -> None:
+    """Stop the program as a server will, to see all that it writes."""
+    exclusive_file = lifetime.find_exclusive_file()
+    if exclusive_file is not None:
+        ledger.add_state(f"{SUBJECT} holds the file {exclusive_file} open, which no other process may write")
+    with recorder.record(), ledger.watch.observe():
+        lifetime.end(_EXIT_SECONDS)
+    changed = changes.list_changed_files()
+    recorder.accesses.changed.update(map(str, changed))
+    has_effect = bool(changed or ledger.watch.effect or ledger.state) or not ledger.has_repeatable_results
+    if ledger.side_effect == _EXIT_HANDLER and not has_effect:
+        ledger.side_effect = None
+
+
+class _CallCounter:
+    """Numbers the import and the calls for the history of the files."""
+
+    def __init__(self, recorder: AccessRecorder) -> None:
+        self._history = recorder.accesses.history
+        self._endless_tasks: set[object] = set()
+
+    @contextmanager
+    def cover_call(self) -> Iterator[None]:
+        """Run the tasks that a call leaves behind as a part of it, so that their side effects are seen."""
+        self._history.call += 1
+        yield
+        seconds = _TASK_SECONDS if len(self._endless_tasks) < _MAX_ENDLESS_TASKS else 0
+        self._endless_tasks |= wait_for_tasks(seconds, self._endless_tasks)
+
+
+def _has_exit_handlers() -> bool:
+    sources = [Path(vars(module)["__file__"]) for module in _list_user_modules()]
+    return any("atexit" in _list_imports(path) for path in sources)
 
 
 def read_project_arguments(request: Request, file_arguments: FileArguments, members: dict[str, object]) -> Arguments:
@@ -108,9 +161,9 @@ def read_project_arguments(request: Request, file_arguments: FileArguments, memb
     )
 
 
-def _import(entry: Entry) -> None:
+def _import(entry: Entry, guard: Guard) -> None:
     try:
-        import_entry(entry)
+        import_entry(entry, guard=guard)
     except EntryError as error:
         raise SaveError(f"predict: {error}") from error
     except SystemExit as error:

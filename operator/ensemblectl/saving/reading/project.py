@@ -2,13 +2,54 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from ensemble_runtime.config.transforms.functions import MAX_PATHS
 from ensemble_runtime.functions.layout import ModelIdentity
+from ensemblectl.messages import format_names
 from ensemblectl.saving.reading.records.plain_results import Result, VaryingKeys
 from ensemblectl.saving.reading.variables import Variables
+
+
+@dataclass(frozen=True)
+class UsedPaths:
+    """The paths that the functions use in place; see the options `externalPaths` and `writtenPaths`."""
+
+    external: tuple[str, ...] = ()
+    written: tuple[str, ...] = ()
+    overwrites_files: bool = False
+    """Whether pickled functions replace a file with a fixed name, which no lock protects from another worker."""
+
+    @staticmethod
+    def from_paths(external: Iterable[str], written: Iterable[str], *, overwrites_files: bool = False) -> UsedPaths:
+        """Sort the paths. If there are too many for a manifest, their folders stand for them."""
+        return UsedPaths(_limit_paths(set(external)), _limit_paths(set(written)), overwrites_files)
+
+    def dump_options(self) -> dict[str, object]:
+        """Return the options of the transform."""
+        options = {
+            "externalPaths": list(self.external),
+            "writtenPaths": list(self.written),
+            "stateful": self.overwrites_files,
+        }
+        return {name: value for name, value in options.items() if value}
+
+    def describe(self) -> list[str]:
+        """Return the lines of the report."""
+        lines = []
+        if self.external:
+            lines.append(f"read in place, and needed by each server: {format_names(self.external)}")
+        if self.written:
+            lines.append(f"written by the sample, and kept by a server: {format_names(self.written)}")
+        return lines
+
+
+def _limit_paths(paths: set[str]) -> tuple[str, ...]:
+    while len(paths) > MAX_PATHS:
+        paths = {f"{Path(path).parent}/" for path in paths}
+    return tuple(sorted(paths))
 
 
 @dataclass(frozen=True)
@@ -23,6 +64,7 @@ class ImportedProject:
     modules: Collection[str]
     """The installed modules that it names."""
     variables: Variables
+    paths: UsedPaths
     results: Sequence[Result]
     """The reference for each record of the sample."""
     varying: VaryingKeys

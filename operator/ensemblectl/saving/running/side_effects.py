@@ -21,8 +21,12 @@ from types import FrameType
 from typing import Any
 
 from ensemble_runtime.verification.clock import use_profile_function
-from ensemblectl.saving.packing.capture.audit import is_import_frame, list_calling_frames, receive_audit_events
-from ensemblectl.saving.packing.user_code import is_user_source
+from ensemblectl.saving.packing.capture.audit import (
+    is_import_frame,
+    is_library_housekeeping,
+    list_calling_frames,
+    receive_audit_events,
+)
 
 WRITE_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_TRUNC | os.O_EXCL
 _SENDS = "sends data over a socket"
@@ -47,14 +51,6 @@ _COMPILED_CLIENTS = frozenset((
     "MySQLdb", "asyncpg", "cimpl", "confluent_kafka", "grpc", "oracledb", "psycopg", "psycopg2", "pyodbc",
 ))
 """Their sockets are not Python's, so any call of them counts."""
-_HOUSEKEEPING_MODULES = (
-    "concurrent.futures.process.", "cpuinfo.", "ctypes.util.", "filelock.", "huggingface_hub.file_download.",
-    "huggingface_hub._snapshot_download.", "joblib._memmapping_reducer.", "joblib.backports.", "joblib.disk.",
-    "joblib.externals.", "joblib.memory.", "matplotlib.font_manager.", "multiprocessing.", "numba.", "platform.",
-    "tempfile.", "torch._dynamo.", "torch._inductor.", "torch.hub.", "torch.utils.cpp_extension.",
-    "transformers.utils.hub.", "triton.",
-)
-"""These inspect the machine, compile, fill a cache of downloads, or manage a pool of processes."""
 # fmt: on
 
 
@@ -196,16 +192,4 @@ def _has_named_peer(connection: Any) -> bool:
 
 def _is_housekeeping() -> bool:
     """Return whether the present event belongs to an import, or to what a library does for its own sake."""
-    frames = list(list_calling_frames())
-    if any(map(is_import_frame, frames)):
-        return True
-    is_housekeeping = False
-    is_in_subprocess = False  # the user's code is a wrapper of `Popen` there
-    for frame in reversed(frames):
-        module = f"{frame.f_globals.get('__name__')}."
-        is_in_subprocess |= module == "subprocess."
-        if module.startswith(_HOUSEKEEPING_MODULES):
-            is_housekeeping = True
-        elif is_user_source(frame.f_code.co_filename) and not is_in_subprocess:
-            is_housekeeping = False
-    return is_housekeeping
+    return any(map(is_import_frame, list_calling_frames())) or is_library_housekeeping()

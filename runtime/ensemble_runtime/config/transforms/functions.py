@@ -17,10 +17,17 @@ LARGE_FILE_ROLES = tuple(f"project-{number}" for number in range(1, 129))
 """Each large file of a project has one, so that it is uploaded and cached by its own digest."""
 REPLICA_VARIABLE = "ENSEMBLES_REPLICA_TOKEN"
 """The environment variable by which the processes of a replica find their one copy of a project."""
+WRITES_VARIABLE = "ENSEMBLES_WRITES_FOLDER"
+"""The toolkit sets it for a server on the user's machine. It is the default of the option `writesFolder`."""
+REHEARSAL_VARIABLE = "ENSEMBLES_REHEARSAL"
+"""Set for a server that only checks a saved folder, and whose project must write nothing that lasts."""
+MAX_PATHS = 64
 LIST_KEY = "input"
 """The key of each record that is a bare list."""
 
 _VariableName = Annotated[str, StringConstraints(pattern=r"^[^=\x00]+$", max_length=256)]
+_Path = Annotated[str, Field(pattern=r"^[^\x00]+$", max_length=4096)]
+_AbsolutePath = Annotated[str, Field(pattern=r"^/[^\x00]*$", max_length=4096)]
 
 
 class GpuNeeds(Schema):
@@ -67,6 +74,16 @@ class FunctionsOptions(TransformOptions):
     required_variables: tuple[_VariableName, ...] = Field(
         (), max_length=256, description="Environment variables without which a replica does not start."
     )
+    external_paths: tuple[_AbsolutePath, ...] = Field(
+        (), max_length=MAX_PATHS, description="Paths that the functions read in place. A replica needs each to start."
+    )
+    written_paths: tuple[_Path, ...] = Field(
+        (), max_length=MAX_PATHS, description="Files that the functions write, and folders, which end with a slash."
+    )
+    writes_folder: _AbsolutePath | None = optional(
+        "The folder that keeps what a project writes in its own. Default with `up`: `written`, beside the manifest."
+    )
+    discard_writes: bool = Field(False, description="Written files may be lost where a replica cannot keep them.")
     gpu: GpuNeeds | None = optional("The workers of `predict` run on GPUs, with all its models.")
     varying_results: tuple[tuple[str, ...], ...] = Field(
         (),

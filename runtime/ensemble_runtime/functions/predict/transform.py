@@ -33,6 +33,7 @@ from ensemble_runtime.functions.sent_records import SentRecord
 from ensemble_runtime.functions.signatures import has_params, unwrap_function
 from ensemble_runtime.functions.splits import CallsSplit
 from ensemble_runtime.functions.structures import pad_rows
+from ensemble_runtime.functions.surroundings import Surroundings
 from ensemble_runtime.functions.transform import RequestOutcome, Requests, SavedRecordFunctions, describe_failure
 from ensemble_runtime.tables.file_values import capture_files
 from ensemble_runtime.tables.frames import group_rows
@@ -91,7 +92,7 @@ class PredictFunction(SavedRecordFunctions):
         for call in self.layout.predict.calls:
             methods.setdefault(call.model, set()).add(call.method)
         with apply_placement(self._objects[PLACEMENT_KEY]):
-            root = load_project(self.context.files, self.options.variables)
+            root = load_project(self.context.files, self.options.variables, Surroundings.from_options(self.options))
         if has_params(unwrap_function(get_project_function())):
             self._functions_with_params.add(_NAME)
         recognizer = Recognizer(identities, methods, str(root), self._router)

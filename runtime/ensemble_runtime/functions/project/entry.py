@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import importlib
 import inspect
 import os
@@ -10,7 +9,7 @@ import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_file_location
 from operator import attrgetter
@@ -18,6 +17,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from ensemble_runtime.functions.event_loop import run_awaitable
 from ensemble_runtime.functions.project.index import Entry
 from ensemble_runtime.functions.signatures import follow_annotations
 from ensemble_runtime.tables.file_values import capture_files
@@ -92,15 +92,9 @@ def call_project(argument: Any, **keywords: Any) -> Any:
     with _current.guard() as locked_folders:
         result = _current.function(argument, **keywords)
         if inspect.isawaitable(result):
-            result = _get_event_loop(os.getpid()).run_until_complete(result)
+            result = run_awaitable(result)
         # Once the lock is released, another worker may overwrite a returned file.
         return capture_files(result) if locked_folders else result
-
-
-@cache
-def _get_event_loop(pid: int) -> asyncio.AbstractEventLoop:
-    """Locks and queues belong to one loop, so all records of a process share it."""
-    return asyncio.new_event_loop()
 
 
 def _find_function(module: ModuleType, entry: Entry) -> Callable[[Any], Any]:

@@ -63,6 +63,8 @@ class ProjectIndex(_Stored):
 
     version: int = FORMAT_VERSION
     entry: Entry
+    folder: AbsolutePath | None = None
+    """That of the project. The default is the working folder."""
     files: tuple[StoredFile, ...]
     listings: dict[AbsolutePath, tuple[str, ...]] = {}
     """Each folder, with its entries in the order of the file system of `save`."""

@@ -10,7 +10,7 @@ import secrets
 import site
 import sys
 import zipfile
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -23,10 +23,12 @@ from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.functions.project.entry import Guard, import_entry
 from ensemble_runtime.functions.project.file_guard import FileGuard
 from ensemble_runtime.functions.project.index import FORMAT_VERSION, INDEX_ENTRY, ProjectIndex, relocate_paths
+from ensemble_runtime.functions.project.links import Links
 from ensemble_runtime.functions.project.listing_order import ListingOrder
 from ensemble_runtime.functions.project.private_copy import locate, write_copy
 from ensemble_runtime.functions.project.scratch import share_folder
 from ensemble_runtime.functions.project.write_lock import WriteLock
+from ensemble_runtime.functions.surroundings import Surroundings
 from ensemble_runtime.migrations.projects import list_rewritten_files, split_variables
 from ensemble_runtime.util.variables import apply_variables
 
@@ -36,7 +38,7 @@ _roots: dict[str, Path] = {}
 """The private copy of this process's project, by the digest of its index."""
 
 
-def load_project(files: Mapping[str, Path], variables: Collection[str]) -> Path:
+def load_project(files: Mapping[str, Path], variables: Collection[str], surroundings: Surroundings) -> Path:
     """Import the project among a transform's files, unless this process has, and return the root of its copy.
 
     Args:
@@ -59,12 +61,15 @@ def load_project(files: Mapping[str, Path], variables: Collection[str]) -> Path:
         old_defaults, old_required = split_variables(document)
         apply_variables(old_defaults, old_required)
         index = ProjectIndex.model_validate(document)
-        root = _provide_copy(digest, index, archive, files)
+        links = Links(index, surroundings)
+        index = links.exempt_from_relocation()
+        root = _provide_copy(digest, partial(_fill_copy, index, archive, files, links))
 
     _set_environment(index, root, {*variables, *old_defaults})
     ListingOrder({str(locate(root, folder)): names for folder, names in index.listings.items()}).install()
+    links.follow_writes(root)  # its hook comes before that of the write lock, which resolves the links
     try:
-        import_entry(index.entry, str(root), _make_guard(index, root))
+        import_entry(index.entry, str(root), _make_guard(index, root, links))
     except SystemExit as error:
         raise ModelInvalidError(f"importing {index.entry} has exited with {error.code!r}") from error
     limit_estimator_threads([list(vars(module).values()) for module in list_project_modules(root)], 1)
@@ -78,8 +83,8 @@ def list_project_modules(root: Path) -> list[ModuleType]:
     return [module for module in modules if str(vars(module).get("__file__")).startswith(f"{root}/")]
 
 
-def _make_guard(index: ProjectIndex, root: Path) -> Guard:
-    write_lock = WriteLock(root, is_always_held=index.rewrites_files)
+def _make_guard(index: ProjectIndex, root: Path, links: Links) -> Guard:
+    write_lock = WriteLock(root, [root, *links.list_shared_folders()] if index.rewrites_files else [])
     if not index.left_out and not index.absent:
         return write_lock.cover_call
     file_guard = FileGuard(index, root)
@@ -108,10 +113,17 @@ def _warn_about_rewritten_files(paths: Collection[str]) -> None:
         )
 
 
-def _provide_copy(digest: str, index: ProjectIndex, archive: zipfile.ZipFile, files: Mapping[str, Path]) -> Path:
+def _fill_copy(
+    index: ProjectIndex, archive: zipfile.ZipFile, files: Mapping[str, Path], links: Links, root: Path
+) -> None:
+    write_copy(index, archive, files, root)
+    links.create(root)
+
+
+def _provide_copy(digest: str, fill: Callable[[Path], None]) -> Path:
     replica = os.environ.get(REPLICA_VARIABLE) or secrets.token_hex(8)
     try:
-        return share_folder(f"{replica}-{digest[:12]}", partial(write_copy, index, archive, files))
+        return share_folder(f"{replica}-{digest[:12]}", fill)
     except OSError as error:
         remedy = "set TMPDIR to a writable folder with space for its files"
         raise ModelUnavailableError(f"the project cannot be copied: {error}; {remedy}") from error

@@ -1,12 +1,13 @@
 """Temporary folders that processes share, and that are removed after the last one has ended, also by SIGKILL.
 
-A process holds a shared lock on the folder's lease until it ends, and so do its forks. This file is also the script of
-a small process that waits for the exclusive lock, so it imports only the standard library.
+A process holds a shared lock on the folder's lease until it ends, and so do its forks. This module also runs as a
+small process that waits for the exclusive lock, so it needs only the standard library.
 """
 
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import shutil
 import subprocess
@@ -14,13 +15,17 @@ import sys
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
+
+from ensemble_runtime.functions.project.kept_files import Places, sweep
 
 _PREFIX = "ensembles-project-"
 _LEASE = "lease"
 _FILL_LOCK = "fill"
 _READY = "ready"
 _CONTENT = "files"
+_PLACES = "places.json"
 
 _removers: list[subprocess.Popen[bytes]] = []
 """They outlive this process, so nothing waits for them."""
@@ -46,6 +51,11 @@ def share_folder(key: str, fill: Callable[[Path], None]) -> Path:
             fill(content)
             (folder / _READY).touch()
     return content
+
+
+def request_sweep(places: Places) -> None:
+    """Have the files that change in a shared folder moved to their lasting places before it is removed."""
+    Path(places.root).with_name(_PLACES).write_text(json.dumps(asdict(places)), "utf-8")
 
 
 def is_in_scratch(path: object) -> bool:
@@ -79,15 +89,23 @@ def _is_current(lease: int, folder: Path) -> bool:
 
 def _start_remover(folder: Path) -> None:
     nothing = subprocess.DEVNULL
-    command = [sys.executable, "-I", "-S", __file__, str(folder)]
-    remover = subprocess.Popen(command, cwd="/", stdin=nothing, stdout=nothing, stderr=nothing, start_new_session=True)
+    command = [sys.executable, "-B", "-E", "-S", "-m", __name__, str(folder)]
+    packages = Path(__file__).parents[__name__.count(".")]
+    remover = subprocess.Popen(
+        command, cwd=packages, stdin=nothing, stdout=nothing, stderr=nothing, start_new_session=True
+    )
     _removers.append(remover)
 
 
 def _remove_unused(folder: Path, lock_flags: int) -> None:
     with suppress(OSError), (folder / _LEASE).open("r+b") as lease:
+        if os.fstat(lease.fileno()).st_uid != os.geteuid():  # another user's folder must not direct a sweep
+            return
         fcntl.flock(lease, lock_flags)
         if _is_current(lease.fileno(), folder):
+            if (folder / _PLACES).exists() and (folder / _READY).exists():
+                places = Places(**json.loads((folder / _PLACES).read_bytes()))
+                sweep(places, (folder / _READY).stat().st_mtime_ns)
             # Under its name, a new process could lease the folder while it is half removed.
             shutil.rmtree(folder.rename(f"{folder}-{os.getpid()}"), ignore_errors=True)
 

@@ -11,7 +11,7 @@ import os
 import re
 import sys
 import threading
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -28,10 +28,13 @@ def _is_overwriting(flags: int) -> bool:
 class WriteLock:
     """The lock of one private copy. Its audit hook stays for the life of the process."""
 
-    def __init__(self, root: Path, *, is_always_held: bool) -> None:
-        """`is_always_held` is for a project whose libraries or child processes write such a file, unseen by a hook."""
+    def __init__(self, root: Path, always_held: Sequence[Path]) -> None:
+        """`always_held` are the folders of files that a hook would lock too late, or not at all.
+
+        A call may read a counter before it overwrites it, and libraries and child processes write unseen.
+        """
         self._root = root
-        self._is_always_held = is_always_held
+        self._always_held = always_held
         self._held: dict[Path, int] = {}
         self._caller: int | None = None
         """The process that is in a call. One that the code forks shares its locks."""
@@ -43,8 +46,8 @@ class WriteLock:
         """Release the locks that the block takes at its end. It gets a live view of the locked folders."""
         self._caller = os.getpid()
         try:
-            if self._is_always_held:
-                self._acquire(self._root)
+            for folder in self._always_held:
+                self._acquire(folder)
             yield self._held.keys()
         finally:
             self._caller = None
@@ -60,9 +63,10 @@ class WriteLock:
         if self._caller != os.getpid() or isinstance(arguments[0], int):
             return
         path = Path(os.fsdecode(arguments[0])).absolute()
-        is_in_copy = path.is_relative_to(self._root)
         if path.is_relative_to("/dev") or self._has_unique_name(path):
             return
+        path = path.resolve()  # a kept file is a link
+        is_in_copy = path.is_relative_to(self._root)
         # The copy's lock comes first, so that no two workers wait for each other.
         self._acquire(self._root)
         if not is_in_copy and path.parent.is_dir():  # other versions and replicas use this file too

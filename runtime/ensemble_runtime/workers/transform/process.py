@@ -26,7 +26,7 @@ from ensemble_runtime.functions.generators import list_unseeded_generators, rese
 from ensemble_runtime.functions.transform import SavedRecordFunctions
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
-from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE
+from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE, PENDING_WORK_SECONDS
 from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.util.fork_safety import ForkWatch
 from ensemble_runtime.util.shared_imports import reseed_libraries
@@ -116,6 +116,8 @@ def load_shared_program(arena: Arena, doorbells: Doorbells, worker_set: int) -> 
             obstacle = watch.find_obstacle()
     if obstacle is not None:
         logger.warning("each transform worker loads the functions itself, which needs more memory: %s", obstacle)
+        assert program.lifetime is not None
+        program.lifetime.close_files()
         return None
     gc.collect()
     generators = list_unseeded_generators()
@@ -171,12 +173,25 @@ def _serve_program(program: Program, arena: Arena, doorbells: Doorbells, worker:
     link = doorbells.transforms[table.find_gateway(worker)]
     session = WorkerSession(arena, worker, link.connect(worker, os.getpid()))
     serve = _create_runner(program, arena, session)
+    worker_set = table.find_set(worker)
+
+    def handle_sigterm(*_: object) -> None:
+        """The signal may also reach all processes of a runtime that still drains its requests."""
+        if table.retired_since[worker_set]:
+            session.stop_receiving()
+
+    if program.lifetime is not None:
+        signal.signal(signal.SIGTERM, handle_sigterm)  # unlike SIG_IGN, a handler does not outlive `exec`
     table.load_errors[worker].set("")
     table.exits_since_ready[worker] = 0
     table.was_ready[worker] = 1
     table.ready[worker] = 1
     with contextlib.suppress(ConnectionError):
         serve()
+    # After a gateway's crash, an exit handler could delete what the next workers need.
+    is_regular_stop = table.is_stopping[0] or table.retired_since[worker_set]
+    if program.lifetime is not None and is_regular_stop:
+        program.lifetime.end(PENDING_WORK_SECONDS)
     return DISCONNECTED_EXIT_CODE
 
 
@@ -216,8 +231,8 @@ def _create_runner(program: Program, arena: Arena, session: WorkerSession) -> Ca
     table = arena.transforms
     if runs_records(config):
         (transform,) = chain.transforms
-        assert isinstance(transform, SavedRecordFunctions)
-        return RecordRunner(transform, program.models, config, table, session).serve
+        assert isinstance(transform, SavedRecordFunctions) and program.lifetime is not None
+        return RecordRunner(transform, program.models, config, table, session, program.lifetime.flush_files).serve
 
     sys.setswitchinterval(_GIL_SWITCH_SECONDS)
     runner: BatchRunner | ItemRunner
@@ -240,7 +255,6 @@ def _prepare_for_children() -> None:
     The worker itself ignores SIGTERM. Its children must not, because `multiprocessing` ends a pool with that signal.
     """
     os.setpgid(0, 0)
-    signal.signal(signal.SIGTERM, lambda *_: None)  # unlike SIG_IGN, a handler does not outlive `exec`
 
     def restore_in_child() -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)

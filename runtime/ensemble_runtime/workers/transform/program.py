@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.compare.samples import read_samples
@@ -12,11 +13,12 @@ from ensemble_runtime.config import Member, ModelFormat
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.config.transforms.spec import runs_records
+from ensemble_runtime.config.transforms.spec import find_functions_options, runs_records
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.binding import hide_gpus, thread_count
 from ensemble_runtime.devices.resources import core_quota, trim_heap
 from ensemble_runtime.devices.threads import limit_program_threads, limit_threads
+from ensemble_runtime.functions.lifetime import Lifetime
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.versions import LiveVersion
@@ -24,6 +26,7 @@ from ensemble_runtime.storage.cache import verified_path
 from ensemble_runtime.transforms.chain import Chain
 from ensemble_runtime.transforms.records import find_predict_function
 from ensemble_runtime.transforms.registry import load_chain
+from ensemble_runtime.util.logs import release_root_logger
 from ensemble_runtime.verification.rule import check_rule
 from ensemble_runtime.workers.prediction_process import create_instance
 from ensemble_runtime.workers.transform.gpu import bind_worker
@@ -36,6 +39,8 @@ class Program:
 
     version: LiveVersion
     chain: Chain
+    lifetime: Lifetime | None
+    """That of saved functions."""
     models: Mapping[str, Model] = field(default_factory=dict)
     """By name, the members that the worker computes itself."""
     is_verified: bool = False
@@ -74,7 +79,14 @@ def load_transforms(version: LiveVersion, threads: int) -> Program:
         EnsembleError: A transform cannot be loaded.
     """
     device = "cuda" if version.config.has_gpu_workers else "cpu"
-    return Program(version, load_chain(version.config, version.models, threads=threads, device=device))
+    load = partial(load_chain, version.config, version.models, threads=threads, device=device)
+    if find_functions_options(version.config) is None:
+        return Program(version, load(), None)
+    lifetime = Lifetime()
+    with release_root_logger():
+        chain = load()
+    lifetime.find_files()
+    return Program(version, chain, lifetime)
 
 
 def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import chain as flatten
@@ -75,8 +75,10 @@ class RecordRunner:
         config: RuntimeConfig,
         table: TransformTable,
         session: WorkerSession,
+        flush_files: Callable[[], None],
     ) -> None:
         """`models` are the members that were loaded for an ensemble that runs in place."""
+        self._flush_files = flush_files if transform.options.side_effects else None
         self._transform = transform
         self._session = session
         self._table = table
@@ -156,6 +158,8 @@ class RecordRunner:
             if self._transform.calls_members:
                 self._begin(opened, count, settings)
             self._run_open_tasks(opened, context)
+            if self._flush_files is not None:
+                self._flush_files()
         session.send_held()
         return count
 

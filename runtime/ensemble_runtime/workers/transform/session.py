@@ -7,7 +7,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import cast
 
 import numpy as np
@@ -18,6 +18,7 @@ from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.sizes import row_stride
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.functions.event_loop import run_until_readable
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.rings import view_packed_rows
 from ensemble_runtime.shm.transform_channel import (
@@ -63,10 +64,16 @@ class WorkerSession:
         decoder = FrameDecoder()
         buffer = memoryview(bytearray(_RECEIVE_BYTES))
         while True:
+            run_until_readable(self._connection)
             size = self._connection.recv_into(buffer)
             if not size:
                 return
             yield cast(list[Command], decoder.feed(buffer[:size]))
+
+    def stop_receiving(self) -> None:
+        """End `receive` as if the gateway had gone."""
+        with suppress(OSError):  # it has
+            self._connection.shutdown(socket.SHUT_RD)
 
     def hold(self, *replies: Reply) -> None:
         """Keep replies for the next frame. Only a worker with a single thread may do that."""

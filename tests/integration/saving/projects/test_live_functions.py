@@ -67,9 +67,9 @@ def copy_through_pickle(function):
     return load_pickle(io.BytesIO(pickle_objects("f", {"f": function}, ()).content), ON_CPU)["f"]
 
 
-def test_pickle_holds_a_database_and_an_open_file(tmp_path):
-    database = sqlite3.connect(tmp_path / "a.db")
-    database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE t (v); INSERT INTO t VALUES (7)")
+def test_pickle_holds_a_database_in_memory_and_an_open_file(tmp_path):
+    database = sqlite3.connect(":memory:")
+    database.executescript("CREATE TABLE t (v); INSERT INTO t VALUES (7)")
     (tmp_path / "a.txt").write_text("one\ntwo\n")
     with (tmp_path / "a.txt").open() as file:
         file.readline()

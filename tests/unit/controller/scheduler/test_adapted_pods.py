@@ -21,6 +21,7 @@ from ensemble_operator.inventory.node import Node
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.revision import hash_version
 from ensemble_operator.manifests.settings import NetworkSettings
+from ensemble_runtime.errors import ManifestError
 from ensemblectl.score.job import JobOptions, build_scoring_job
 from support.sample_objects import IMAGES, Body, cluster_state, ensemble, make_object, node, profile
 from support.sample_plans import DIGESTS, UID, cpu, make_ensemble, make_plan
@@ -78,7 +79,6 @@ def list_containers(pod: Body) -> list[Body]:
         (mount("/data", hostPath={"path": "/data"}), "hostPath"),
         (mount("/data", projected={}), "projected"),
         (mount("/data", emptyDir={}, configMap={"name": "c"}), "exactly one"),
-        (mount("/data", persistentVolumeClaim={"claimName": "c", "readOnly": False}), "readOnly"),
         (mount("/data/../usr/lib"), "pattern"),
         (mount("//tmp"), "pattern"),
         (mount("/mnt"), "reserved"),
@@ -182,6 +182,14 @@ def test_claim_is_listed_once_and_read_only(claim: str) -> None:
     pod = build_serving_pod(mount("/data", persistentVolumeClaim={"claimName": claim}))
     (volume,) = [entry for entry in pod["volumes"] if entry.get("persistentVolumeClaim", {}).get("claimName") == claim]
     assert {"name": volume["name"], "mountPath": "/data", "readOnly": True} in pod["containers"][0]["volumeMounts"]
+
+
+def test_claim_is_writable_on_request_unless_it_holds_models() -> None:
+    pod = build_serving_pod(mount("/data", persistentVolumeClaim={"claimName": "books", "readOnly": False}))
+    (volume,) = [entry for entry in pod["volumes"] if entry.get("persistentVolumeClaim") == {"claimName": "books"}]
+    assert {"name": volume["name"], "mountPath": "/data"} in pod["containers"][0]["volumeMounts"]
+    with pytest.raises(ManifestError, match="holds models"):
+        build_serving_pod(mount("/data", persistentVolumeClaim={"claimName": "models", "readOnly": False}))
 
 
 @pytest.mark.parametrize(

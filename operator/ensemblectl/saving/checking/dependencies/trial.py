@@ -31,7 +31,7 @@ from ensemble_runtime.transforms.registry import fetch_transform_files, load_cha
 from ensemble_runtime.verification.transforms import TransformCheck
 from ensemble_runtime.versions.pins import normalize_name
 from ensemblectl.saving.checking.isolation import prepare_python
-from ensemblectl.saving.packing.capture.outside import record_opened_files
+from ensemblectl.saving.packing.capture.outside import OpenedFiles, record_opened_files
 
 _REQUEST = "request.json"
 _OUTCOME = "outcome.json"
@@ -132,7 +132,7 @@ class _Trial:
             with suppress(Exception):  # the code may import it on a branch that never runs
                 importlib.import_module(name)
         before = _list_modules()
-        with record_opened_files(self._outcome.paths):
+        with record_opened_files(OpenedFiles(self._outcome.paths)):
             yield
         self._outcome.lazy_modules |= _list_modules() - before
 

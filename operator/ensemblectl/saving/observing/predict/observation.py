@@ -134,7 +134,7 @@ def _explain_whole_function(definition: Definition, use: GpuUse | None) -> str |
 def _provide_reference(workspace: Workspace, definition: Definition) -> Reference:
     if definition.project is not None:
         return Reference(definition.project.results, definition.project.varying)
-    with record_opened_files(get_captures().paths):
+    with record_opened_files(get_captures().files):
         return run_reference(definition, workspace.sample, workspace.progress, workspace.ledger)
 
 

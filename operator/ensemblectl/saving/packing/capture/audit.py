@@ -9,6 +9,19 @@ from functools import cache
 from types import FrameType
 from typing import Any
 
+from ensemblectl.saving.packing.user_code import is_user_source
+
+# fmt: off
+_HOUSEKEEPING_MODULES = (
+    "concurrent.futures.process.", "cpuinfo.", "ctypes.util.", "filelock.", "huggingface_hub.file_download.",
+    "huggingface_hub._snapshot_download.", "joblib._memmapping_reducer.", "joblib.backports.", "joblib.disk.",
+    "joblib.externals.", "joblib.memory.", "matplotlib.font_manager.", "multiprocessing.", "numba.", "platform.",
+    "tempfile.", "torch._dynamo.", "torch._inductor.", "torch.hub.", "torch.utils.cpp_extension.",
+    "transformers.utils.hub.", "triton.",
+)
+"""These inspect the machine, compile, fill a cache of downloads, or manage a pool of processes."""
+# fmt: on
+
 AuditHandler = Callable[[str, tuple[Any, ...]], None]
 """Gets the name and the arguments of an event, in the thread that has caused it."""
 
@@ -53,3 +66,17 @@ def _is_part_of_save(frame: FrameType) -> bool:
 def is_import_frame(frame: FrameType) -> bool:
     """Return whether a frame is one of Python's import system."""
     return frame.f_code.co_filename.startswith("<frozen importlib")
+
+
+def is_library_housekeeping() -> bool:
+    """Return whether the present event belongs to what a library does for its own sake, or to its import."""
+    is_housekeeping = False
+    is_in_subprocess = False  # the user's code is a wrapper of `Popen` there
+    for frame in reversed(list(list_calling_frames())):
+        module = f"{frame.f_globals.get('__name__')}."
+        is_in_subprocess |= module == "subprocess."
+        if module.startswith(_HOUSEKEEPING_MODULES) or is_import_frame(frame):
+            is_housekeeping = True
+        elif is_user_source(frame.f_code.co_filename) and not is_in_subprocess:
+            is_housekeeping = False
+    return is_housekeeping

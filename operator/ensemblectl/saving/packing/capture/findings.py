@@ -5,7 +5,7 @@ from __future__ import annotations
 import dis
 import os
 import zipfile
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
@@ -15,9 +15,10 @@ from typing import Any
 from ensemblectl.messages import format_names
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.capture.credentials import MAX_SCANNED_BYTES, CredentialScan
-from ensemblectl.saving.packing.capture.outside import select_user_files
+from ensemblectl.saving.packing.capture.outside import OpenedFiles, select_user_files
 from ensemblectl.saving.packing.capture.variables import classify_variables
 from ensemblectl.saving.packing.user_code import list_names, read_source_lines, walk_code
+from ensemblectl.saving.reading.project import UsedPaths
 from ensemblectl.saving.reading.variables import Variables
 
 _MAX_LISTED = 20
@@ -32,7 +33,8 @@ class Captures:
         """The names of the credentials that the user wants to be stored."""
         self.modules: set[str] = set()
         """Those that the pickles name."""
-        self.paths: set[str] = set()
+        self.files = OpenedFiles()
+        self.paths = self.files.paths
         """Those that the code has opened, and its texts that may be paths."""
         self.builds_sets = False
         self._texts: set[str] = set()
@@ -101,20 +103,29 @@ class Captures:
 
     def list_files(self, records: Iterable[Mapping[Any, object]]) -> list[str]:
         """Return the files that the code uses, apart from those of the records, which clients send."""
-        sent: set[Path] = set()
-        for record in records:
-            sent.update(value.absolute() for value in record.values() if isinstance(value, Path))
-        return sorted(map(str, select_user_files(self.paths) - sent))
+        return sorted(map(str, select_user_files(self.paths) - _list_sent_files(records)))
 
-    def describe_files(self, records: Iterable[Mapping[Any, object]]) -> list[str]:
-        """Return a warning if there are any such files."""
-        files = self.list_files(records)
+    def describe_paths(self, records: Iterable[Mapping[Any, object]]) -> UsedPaths:
+        """Return the paths that a server uses in place."""
+        return self.files.describe(_list_sent_files(records))
+
+    def describe_files(self, records: Sequence[Mapping[Any, object]]) -> list[str]:
+        """Return a warning if the code uses further files, which a replica cannot require."""
+        declared = {*self.describe_paths(records).external, *(str(Path(path).absolute()) for path in self.files.writes)}
+        files = [file for file in self.list_files(records) if file not in declared]
         if not files:
             return []
         return [
             f"your code uses files that are not stored: {format_names(files, _MAX_LISTED)}; to include one, read it "
             "into a variable outside the function, or mount it at an absolute path with `placement.volumes`"
         ]
+
+
+def _list_sent_files(records: Iterable[Mapping[Any, object]]) -> set[Path]:
+    sent: set[Path] = set()
+    for record in records:
+        sent.update(value.absolute() for value in record.values() if isinstance(value, Path))
+    return sent
 
 
 def _is_building_set(instruction: dis.Instruction) -> bool:

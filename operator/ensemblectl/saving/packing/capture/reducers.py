@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import logging
 import os
 import pickle
 import pkgutil
@@ -18,10 +19,19 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.devices.captured_models import load_onnx_session, load_script_module
-from ensemble_runtime.functions.captured_files import load_database, load_open_file
+from ensemble_runtime.functions.captured_files import (
+    append_to_file,
+    connect_database,
+    load_database,
+    load_logger,
+    load_logging,
+    load_open_file,
+)
 from ensemble_runtime.functions.keras_models import PicklableKerasModel
+from ensemblectl.saving.packing.capture.findings import get_captures
 from ensemblectl.saving.packing.user_code import is_user_module
 
+_HOST_PACKAGES = ("_pytest", "absl", "ensemblectl", "ipykernel", "IPython", "rich", "traitlets")
 _LOCK_FACTORIES = {type(threading.Lock()): "Lock", type(threading.RLock()): "RLock"}
 
 
@@ -43,13 +53,58 @@ def _find_module_name(module: ModuleType) -> str | None:
 
 
 def reduce_open_file(obj: Any) -> Any:
-    """Store a SQLite connection with its database, and a file that is being read with its content and position."""
+    """Refer to a database file, and to a file that is being written. Store one that is being read."""
     if type(obj) is sqlite3.Connection:
-        return load_database, (obj.serialize(), obj.row_factory)
-    is_file = type(obj) in (io.BufferedReader, io.TextIOWrapper) and not obj.closed
-    if not is_file or obj.writable() or not obj.seekable() or not isinstance(getattr(obj, "name", None), str):
+        return _reduce_database(obj)
+    for name in ("stdout", "stderr"):  # a notebook has streams of its own
+        if obj is getattr(sys, name):
+            return getattr, (sys, name)
+    is_file = type(obj) in (io.BufferedReader, io.BufferedWriter, io.TextIOWrapper) and not obj.closed
+    if not is_file or not obj.seekable() or not isinstance(getattr(obj, "name", None), str):
         return NotImplemented
-    return load_open_file, (Path(obj.name).read_bytes(), obj.tell(), getattr(obj, "encoding", None))
+    encoding = getattr(obj, "encoding", None)
+    if not obj.writable():
+        return load_open_file, (Path(obj.name).read_bytes(), obj.tell(), encoding)
+    is_plain = type(getattr(obj, "buffer", obj)) is io.BufferedWriter  # it neither reads nor compresses
+    if not is_plain:
+        return NotImplemented
+    path = str(Path(obj.name).absolute())
+    get_captures().files.add_held_file(path)
+    return append_to_file, (path, encoding, getattr(obj, "errors", None))
+
+
+def _reduce_database(connection: sqlite3.Connection) -> Any:
+    cursor = sqlite3.Cursor(connection)  # unlike the connection's own, it has no row factory
+    path = os.fsdecode(cursor.execute("PRAGMA database_list").fetchone()[2])
+    if not path:
+        return load_database, (connection.serialize(), connection.row_factory)
+    get_captures().files.add_held_database(path, is_written=connection.total_changes > 0)
+    attributes = {name: getattr(connection, name) for name in ("row_factory", "text_factory", "isolation_level")}
+    return connect_database, (path, attributes)
+
+
+def reduce_logging(obj: Any) -> Any:
+    """Store a logger with its handlers and its parents. By itself, pickle stores only its name."""
+    if obj is logging:
+        loggers = [each for each in logging.root.manager.loggerDict.values() if _logs_to_file(each)]
+        return load_logging, (logging.root, *loggers)
+    if issubclass(type(obj), logging.Logger):
+        handlers = list(filter(_is_own_handler, obj.handlers))
+        return load_logger, (obj.name, obj.level, obj.propagate, handlers, obj.filters, obj.parent)
+    if issubclass(type(obj), logging.FileHandler):  # it opens the file for its first line
+        get_captures().files.add_held_file(obj.baseFilename)
+        return object.__new__, (type(obj),), vars(obj) | {"stream": None, "mode": "a"}
+    return NotImplemented
+
+
+def _logs_to_file(logger: object) -> bool:
+    handlers = filter(_is_own_handler, getattr(logger, "handlers", ()))
+    return any(isinstance(getattr(each, "target", each), logging.FileHandler) for each in handlers)
+
+
+def _is_own_handler(handler: logging.Handler) -> bool:
+    """The other handlers belong to what runs `save`, and to its terminal."""
+    return type(handler).__module__.partition(".")[0] not in _HOST_PACKAGES
 
 
 def _find_defining_module(ufunc: np.ufunc) -> ModuleType | None:

@@ -20,8 +20,15 @@ from types import FrameType, ModuleType
 from typing import Any
 from unittest.mock import patch
 
-from ensemblectl.saving.packing.capture.audit import is_import_frame, list_calling_frames, receive_audit_events
+from ensemblectl.saving.packing.capture.audit import (
+    is_import_frame,
+    is_library_housekeeping,
+    list_calling_frames,
+    receive_audit_events,
+)
+from ensemblectl.saving.packing.capture.outside import read_database_path
 from ensemblectl.saving.packing.user_code import is_user_source
+from ensemblectl.saving.project.files.history import FileHistory
 from ensemblectl.saving.running.side_effects import WRITE_FLAGS
 
 _MAX_INSPECTIONS = 512
@@ -41,6 +48,8 @@ _LOADING_FUNCTIONS = frozenset((
 # fmt: on
 _EXECUTE_MODULE = SourceFileLoader.exec_module
 _ENVIRONMENT_READER = os.environ.__getitem__.__code__
+_TIME_ATTRIBUTES = frozenset(("getmtime", "st_mtime", "st_mtime_ns"))
+"""Code with these names probably loads a file again when it has changed."""
 _ENVIRONMENT_MODULES = ("os", "collections.abc", "_collections_abc")
 
 
@@ -63,6 +72,9 @@ class Accesses:
     """The environment variables that the project's own code has read."""
     modules: set[str] = field(default_factory=set)
     """Those that its pickles name, or that it has imported by a computed name."""
+    changed: set[str] = field(default_factory=set)
+    """Those that have changed, although Python itself has not opened them for writing."""
+    history: FileHistory = field(default_factory=FileHistory)
 
     def list_inputs(self) -> set[Path]:
         """Return the paths that the code may have read. A library gets the name of its log or its output too."""
@@ -75,7 +87,9 @@ class AccessRecorder:
     def __init__(self) -> None:
         self.accesses = Accesses()
         self._inspections = Counter[object]()
-        self._texts: set[tuple[str, bool]] = set()
+        self._paths: dict[tuple[str, bool], str | None] = {}
+        """By a text and whether it was passed to a library: its absolute path, if it is one."""
+        self._thread = threading.local()
 
     @contextmanager
     def record(self) -> Iterator[None]:
@@ -93,27 +107,47 @@ class AccessRecorder:
             threading.settrace(None)
 
     def _handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if getattr(self._thread, "is_busy", False):  # the history reads a file
+            return
         if event == "open":
-            self._add_opened(arguments[0], is_written=bool(arguments[2] & WRITE_FLAGS))
+            self._add_opened(arguments[0], arguments[2], is_written=bool(arguments[2] & WRITE_FLAGS))
         elif event == "sqlite3.connect":
-            name = os.fsdecode(arguments[0]).removeprefix("file:").partition("?")[0]
-            self._add_opened(name, is_written=not os.path.lexists(name))
+            name = read_database_path(arguments[0])
+            self._add_opened(name, os.O_RDWR, is_written=not os.path.lexists(name))
             self.accesses.databases.add(_to_absolute(name))
+        elif event == "os.rename" and arguments[3] in (None, -1):
+            self._add_opened(arguments[1], os.O_WRONLY | os.O_TRUNC, is_written=True)
         elif event == "os.remove" and arguments[1] in (None, -1):  # it is not relative to a descriptor
             self.accesses.removed.add(_to_absolute(arguments[0]))
         elif event in ("os.listdir", "os.scandir") and not isinstance(arguments[0], int) and not _is_import_lookup():
             self.accesses.listed.add(_to_absolute(arguments[0] or "."))
+            self._add_read(_to_absolute(arguments[0] or "."))
         elif event == "pickle.find_class":
             self.accesses.modules.add(arguments[0])
 
-    def _add_opened(self, name: Any, *, is_written: bool) -> None:
+    def _add_opened(self, name: Any, flags: int, *, is_written: bool) -> None:
         if isinstance(name, int):  # a file descriptor
             return
         path = _to_absolute(name)
+        if _is_cached_bytecode(path):
+            return
         if is_written and path not in self.accesses.read:
             self.accesses.written.add(path)
         elif os.path.isfile(path):  # noqa: PTH113 - unlike `Path`, it accepts any text
             self.accesses.read.add(path)
+
+        if not is_written:
+            self._add_read(path)
+        if flags & (os.O_WRONLY | os.O_RDWR) and not is_library_housekeeping():
+            self._thread.is_busy = True
+            try:
+                self.accesses.history.add_write(path, flags)
+            finally:
+                self._thread.is_busy = False
+
+    def _add_read(self, path: str) -> None:
+        history = self.accesses.history
+        history.reads[path].add(history.call)
 
     def _trace_call(self, frame: FrameType, event: str, _: Any) -> Callable[..., Any] | None:
         code = frame.f_code
@@ -140,7 +174,9 @@ class AccessRecorder:
 
     def _trace_own_return(self, frame: FrameType, event: str, result: Any) -> Callable[..., Any]:
         if event == "return":
-            self._add_values([result, *frame.f_locals.values(), *frame.f_code.co_consts], is_passed=False)
+            named = self._add_values([result, *frame.f_locals.values(), *frame.f_code.co_consts], is_passed=False)
+            if not _TIME_ATTRIBUTES.isdisjoint(frame.f_code.co_names):
+                self._add_polled_files(frame, named)
         return self._trace_own_return
 
     def _trace_library_return(self, frame: FrameType, event: str, result: Any) -> Callable[..., Any]:
@@ -155,14 +191,30 @@ class AccessRecorder:
         if reader is not None and is_user_source(reader.f_code.co_filename):
             self.accesses.variables.add(str(frame.f_locals["key"]))
 
-    def _add_values(self, values: Iterable[Any], *, is_passed: bool) -> None:
+    def _add_values(self, values: Iterable[Any], *, is_passed: bool) -> list[str]:
+        """Return the existing paths among some values."""
+        history = self.accesses.history
+        paths = []
         for text in _list_texts(list(values)):
-            is_candidate = 0 < len(text) <= _MAX_PATH_CHARACTERS and len(self._texts) < _MAX_TEXTS
-            if not is_candidate or (text, is_passed) in self._texts:
-                continue
-            self._texts.add((text, is_passed))
-            if os.path.exists(text):  # noqa: PTH110 - unlike `Path`, it accepts any text
-                (self.accesses.passed if is_passed else self.accesses.named).add(_to_absolute(text))
+            is_candidate = 0 < len(text) <= _MAX_PATH_CHARACTERS and len(self._paths) < _MAX_TEXTS
+            if is_candidate and (text, is_passed) not in self._paths:
+                exists = os.path.exists(text)  # noqa: PTH110 - unlike `Path`, it accepts any text
+                self._paths[text, is_passed] = _to_absolute(text) if exists else None
+            path = self._paths.get((text, is_passed))
+            if path is not None and not _is_cached_bytecode(path):
+                paths.append(path)
+                (self.accesses.passed if is_passed else self.accesses.named).add(path)
+                (history.reads if is_passed else history.mentions)[path].add(history.call)
+        return paths
+
+    def _add_polled_files(self, frame: FrameType, named: Iterable[str]) -> None:
+        variables = [frame.f_globals.get(name) for name in frame.f_code.co_names]
+        owner = frame.f_locals.get("self")
+        with suppress(AttributeError):
+            variables += object.__getattribute__(owner, "__dict__").values()
+        for path in (*named, *self._add_values(variables, is_passed=False)):
+            if path in self.accesses.read or path in self.accesses.passed:
+                self._add_read(path)
 
 
 def _get_package(frame: FrameType) -> str:
@@ -197,6 +249,11 @@ def _list_texts(values: list[Any]) -> Iterator[str]:
 def _to_absolute(name: Any) -> str:
     path = os.path.abspath(os.fsdecode(name))  # noqa: PTH100 - it also removes `..`
     return path[1:] if path.startswith("//") else path
+
+
+def _is_cached_bytecode(path: str) -> bool:
+    """With PYTHONPYCACHEPREFIX, it is in no folder `__pycache__`."""
+    return sys.pycache_prefix is not None and f"{path}/".startswith(f"{_to_absolute(sys.pycache_prefix)}/")
 
 
 def _is_import_lookup() -> bool:

@@ -27,8 +27,9 @@ class FileChanges:
         time.sleep(_CLOCK_STEP_SECONDS)
 
     def list_changed_files(self) -> list[Path]:
-        """Return those that have changed. The watch itself judges those that a record has opened for writing."""
-        return self._select_changed(self._list_unwritten() | self._opened_by_import)
+        """Return those that have changed, without the caches of libraries."""
+        own = self._accesses.history.writes.keys()
+        return self._select_changed(self._list_unwritten() | self._opened_by_import | own)
 
     def list_rewritten_files(self) -> list[str]:
         """Return the files that a record may write and read again, although Python itself does not write them."""

@@ -7,7 +7,7 @@ import site
 import sys
 import sysconfig
 import tempfile
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import filterfalse
@@ -38,23 +38,24 @@ class Elsewhere:
     whole_folders: set[Path] = field(default_factory=set)
     """Packages, and models that consist of several files."""
     written_folders: set[Path] = field(default_factory=set)
-    """Those in which the code writes."""
+    """Those in which the code writes files that need not be kept, such as a download."""
 
 
 def find_elsewhere(
-    root: Path, accesses: Accesses, packages: Collection[Path], ignored: Collection[Path], started_ns: int
+    scope: Scope, accesses: Accesses, packages: Collection[Path], is_used_in_place: Callable[[Path], bool]
 ) -> Elsewhere:
-    """Return what the project needs beside `root`.
+    """Return what is stored beside the project's folder.
 
     Args:
         packages: The user's own top-level modules and packages that it has imported.
-        ignored: The files that clients will send.
-        started_ns: When the survey has started. A later file among the temporary ones is the code's own.
     """
-    scope = _Scope(root, accesses, ignored, started_ns)
-    read = set(filter(scope.contains, accesses.list_inputs()))
-    named = set(filter(scope.contains, map(Path, accesses.named - accesses.written)))
-    listed = set(filter(scope.contains, map(Path, accesses.listed)))
+
+    def select(paths: Iterable[str | Path]) -> set[Path]:
+        return set(filterfalse(is_used_in_place, filter(scope.contains, map(Path, paths))))
+
+    read = select(accesses.list_inputs())
+    named = select(accesses.named - accesses.written)
+    listed = select(accesses.listed)
 
     candidates = filter(scope.contains, filter(Path.is_file, (*read, *named, *packages)))
     elsewhere = Elsewhere(files=set(filterfalse(_is_foreign_credential, candidates)))
@@ -64,8 +65,8 @@ def find_elsewhere(
     parents = {parent for path in elsewhere.files for parent in path.parents}
     searched = listed.intersection(path.parent for path in read)
     elsewhere.folders = set(filter(scope.is_specific_folder, (named & (parents | listed)) | searched))
-    for path in map(Path, accesses.written):
-        if scope.contains(path) and not path.is_relative_to(_get_temporary_folder()):
+    for path in select(accesses.written):
+        if not path.is_relative_to(_get_temporary_folder()):
             elsewhere.written_folders.add(path.parent)
     return elsewhere
 
@@ -79,10 +80,11 @@ def _is_foreign_credential(path: Path) -> bool:
     return is_credential(Path(*path.parts[-3:])) and not path.name.startswith(".env")
 
 
-class _Scope:
+class Scope:
     """Decides which paths may come along."""
 
     def __init__(self, root: Path, accesses: Accesses, ignored: Collection[Path], started_ns: int) -> None:
+        """`ignored` are the files that clients will send. A temporary file after `started_ns` is the code's own."""
         self._root = root
         self._named = set(map(Path, accesses.named))
         self._ignored = set(ignored)
@@ -102,15 +104,19 @@ class _Scope:
         for folder in (root, home, _get_temporary_folder(), Path(site.getuserbase())):
             self._shared.update((folder, *folder.parents))
 
-    def contains(self, path: Path) -> bool:
-        """Return whether a path is outside of the project, and the server would lack it."""
+    def is_outside(self, path: Path) -> bool:
+        """Return whether a path is neither the project's, nor installed, nor temporary, nor describes the machine."""
         is_installed = not _INSTALLED_PARTS.isdisjoint(path.parts) or path.is_relative_to(self._stdlib)
         is_of_machine = any(map(path.is_relative_to, _MACHINE_FOLDERS))
         is_of_machine |= path.parent == Path("/etc") and path.name in _MACHINE_FILES
         is_of_machine |= path.parent in self._library_folders and ".so" in path.suffixes
         if is_installed or is_of_machine or is_own_file(path) or path in self._ignored:
             return False
-        if path.is_relative_to(self._root) or self._is_temporary(path):
+        return not path.is_relative_to(self._root) and not self._is_temporary(path)
+
+    def contains(self, path: Path) -> bool:
+        """Return whether a path is outside of the project, and the server would lack it."""
+        if not self.is_outside(path):
             return False
         if not any(map(path.is_relative_to, self._system)):
             return True
