@@ -2,6 +2,7 @@
 
 import copy
 import pickle
+from operator import setitem
 from random import Random
 from types import SimpleNamespace
 
@@ -9,8 +10,10 @@ import numpy as np
 import pytest
 
 import ensemblectl
+from ensemble_runtime.functions.predict import state as state_module
 from ensemble_runtime.functions.predict.methods import route_method
 from ensemble_runtime.functions.predict.state import ModelState
+from ensemble_runtime.functions.predict.weights import MAX_COMPARED_BYTES
 from ensemble_runtime.transforms.records import Members, Place, RunContext
 from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
 from ensemblectl.manifest_file import read_manifest
@@ -151,3 +154,116 @@ def test_cache_of_the_first_call_is_no_state_but_a_kept_output_is():
 
     model.cache = np.ones(2)
     assert state.has_kept_state()
+
+
+def make_holder():
+    import pandas as pd
+
+    return SimpleNamespace(
+        weights=np.zeros(10_000),
+        large=np.zeros(600_000),
+        strided=np.zeros((100, 100))[::-2, ::3],
+        labels=np.array(["a"] * 5000, object),
+        vocabulary={f"word{index}": index for index in range(5000)},
+        nested={index: [0.0] for index in range(3000)},
+        ranks=list(range(5000)),
+        flags=bytearray(5000),
+        table=pd.DataFrame({"price": np.zeros(500), "kind": pd.Categorical(["a", "b"] * 250)}),
+    )
+
+
+def rename_last_word(holder):
+    holder.vocabulary["other"] = holder.vocabulary.pop("word4999")
+
+
+LATE_WRITES = {
+    "array": lambda holder: holder.weights.put(-1, 1),
+    "large array": lambda holder: holder.large.put(-1, 1),
+    "strided array": lambda holder: holder.strided.put(-1, 1),
+    "array of objects": lambda holder: holder.labels.put(-1, "b"),
+    "value": lambda holder: holder.vocabulary.update(word4000=0),
+    "key": rename_last_word,
+    "nested value": lambda holder: holder.nested[2999].append(1.0),
+    "list": lambda holder: setitem(holder.ranks, -1, 0),
+    "bytes": lambda holder: setitem(holder.flags, -1, 1),
+    "cell": lambda holder: setitem(holder.table.loc, (499, "price"), 1.0),
+    "category": lambda holder: setitem(holder.table.loc, (499, "kind"), "a"),
+    "column": lambda holder: setitem(holder.table, "price", 1.0),
+}
+
+
+@pytest.mark.parametrize("has_dict_versions", sorted({False, state_module._HAS_DICT_VERSIONS}))
+@pytest.mark.parametrize("write", LATE_WRITES)
+def test_write_to_the_end_of_an_attribute_is_detected(write, has_dict_versions, monkeypatch):
+    monkeypatch.setattr(state_module, "_HAS_DICT_VERSIONS", has_dict_versions)
+    holder = make_holder()
+    state = ModelState(holder)
+    assert state.is_unchanged()
+
+    LATE_WRITES[write](holder)
+    assert not state.is_unchanged()
+
+
+def test_model_with_arrays_too_large_to_compare_counts_as_changed():
+    state = ModelState(SimpleNamespace(index=np.zeros(MAX_COMPARED_BYTES + 1, np.uint8)))
+    assert state.is_too_large
+    assert not state.is_unchanged()
+
+
+ALIASES = {
+    "data": lambda weight: weight.data,
+    "numpy": lambda weight: weight.detach().numpy(),
+    "asarray": lambda weight: np.asarray(weight.detach()),
+    "dlpack": lambda weight: np.from_dlpack(weight.detach()),
+}
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("rows", [100, 100_000])
+@pytest.mark.parametrize("lifetime", ["for one write", "from before the snapshot", "from after the snapshot"])
+@pytest.mark.parametrize("kind", ALIASES)
+def test_write_through_an_alias_is_detected_until_it_is_undone(kind, lifetime, rows):
+    import torch
+
+    table = torch.nn.Embedding.from_pretrained(torch.zeros(rows, 2))
+    kept = ALIASES[kind](table.weight) if "before" in lifetime else None
+    state = ModelState(table)
+    kept = ALIASES[kind](table.weight) if "after" in lifetime else kept
+
+    for value in (0, 0, 1, 1, 0, 2):
+        (ALIASES[kind](table.weight) if kept is None else kept)[-1, -1] = value
+        assert table.weight[-1, -1] == value
+        assert state.is_unchanged() == (value == 0)
+
+
+@pytest.mark.lengthy
+def test_write_to_a_tensor_without_a_version_of_its_own_is_detected():
+    import torch
+
+    matrix = np.zeros((100_000, 2), np.float32)
+    with torch.inference_mode():
+        holder = SimpleNamespace(inferred=torch.zeros(100_000))
+    holder.borrowed = torch.from_numpy(matrix)
+    state = ModelState(holder)
+
+    matrix[-1] = 1
+    assert not state.is_unchanged()
+    matrix[-1] = 0
+    assert state.is_unchanged()
+    with torch.inference_mode():
+        holder.inferred[-1] = 1
+    assert not state.is_unchanged()
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("source", ["torch.load", "mmap", "safetensors"])
+def test_loaded_weights_are_not_read_for_each_call(source, tmp_path):
+    import torch
+    from safetensors.torch import load_file, save_file
+
+    path = tmp_path / "weights"
+    (save_file if source == "safetensors" else torch.save)({"weight": torch.zeros(100_000)}, path)
+    weights = load_file(path) if source == "safetensors" else torch.load(path, mmap=source == "mmap")
+    state = ModelState(weights)
+    assert state.is_unchanged()
+    assert state.compared_bytes < 1000

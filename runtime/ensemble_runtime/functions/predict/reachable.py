@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import sys
+from array import array
 from collections import deque
 from collections.abc import Iterable, Iterator
 from functools import partial
@@ -28,8 +30,6 @@ _LIBRARIES = _OPAQUE_PACKAGES | _KERAS_PACKAGES | sys.stdlib_module_names | {
 _ENTRY_METHODS = (*ROUTED_METHODS, "call", "transform")
 """Libraries call these methods of the user's classes."""
 _SCALAR_TYPES = frozenset((bool, bytes, complex, float, int, str, type(None)))
-_MAX_CONTAINER_ITEMS = 2048
-"""A larger container is a vocabulary or a table, of which only the length counts."""
 
 
 class Reachable:
@@ -38,7 +38,12 @@ class Reachable:
     def __init__(self, model: Any) -> None:
         self.containers: list[Any] = []
         """Dictionaries, lists, sets, cells and objects with slots."""
-        self.large_containers: list[Any] = []
+        self.buffers: list[Any] = []
+        """Byte arrays and arrays of the standard library, which a view would keep from growing."""
+        self.tables: list[Any] = []
+        """The DataFrames and Series of pandas. Their columns are among the `arrays`."""
+        self.elements: list[Any] = []
+        """Those of the arrays of objects, whose bytes are their addresses."""
         self.variables: dict[tuple[int, str], Any] = {}
         """The namespace of each global or class attribute, by its `id` and the variable's name."""
         self.arrays: list[np.ndarray[Any, Any]] = []
@@ -120,15 +125,19 @@ class Reachable:
         return owner.__bases__ if isinstance(owner, type) else ()
 
     def _visit_array(self, values: np.ndarray[Any, Any]) -> Iterable[Any]:
-        if not values.dtype.hasobject:
-            self.arrays.append(values)
-            return ()
-        return values.ravel().tolist()[:_MAX_CONTAINER_ITEMS]
+        self.arrays.append(values)
+        elements: list[Any] = np.asarray(values).ravel().tolist() if values.dtype.hasobject else []
+        self.elements += elements
+        return elements
+
+    def _visit_table(self, table: Any) -> Iterator[Any]:
+        self.tables.append(table)
+        for block in table._mgr.blocks:
+            yield block.values
+            if not isinstance(block.values, np.ndarray):  # such as categories, dates or nullable integers
+                yield from (getattr(block.values, name, None) for name in ("_ndarray", "_data", "_mask"))
 
     def _visit_container(self, container: Any) -> Iterable[Any]:
-        if len(container) > _MAX_CONTAINER_ITEMS:
-            self.large_containers.append(container)
-            return ()
         if not isinstance(container, tuple):
             self.containers.append(container)
         items = dict.values(container) if isinstance(container, dict) else container
@@ -139,6 +148,11 @@ class Reachable:
         packages = {_get_package(base.__module__) for base in owner.__mro__}
         if packages & _KERAS_PACKAGES:
             return self._visit_keras_object(value)
+        if isinstance(value, bytearray | array):
+            self.buffers.append(value)
+            return ()
+        if "pandas" in packages and hasattr(value, "_mgr"):
+            return self._visit_table(value)
         if _get_package(owner.__module__) in _OPAQUE_PACKAGES:
             return ()
         if self._torch is not None and isinstance(value, self._torch.nn.Module):
@@ -147,6 +161,7 @@ class Reachable:
                 return [*value.parameters(), *value.buffers()]
         if getattr(owner, "__slots__", None):
             self.containers.append(value)
+            return [*gc.get_referents(value), vars(value) if owner.__dictoffset__ else None]
         return owner, vars(value) if owner.__dictoffset__ else None
 
     def _visit_keras_object(self, value: Any) -> Iterator[Any]:

@@ -1,8 +1,8 @@
 """Detects that a model is no longer the one from which its member was built.
 
-The check runs before each call of a member, so it compares flat lists in C. It covers every attribute and variable
-that `reachable` finds, the version and the address of each tensor, and the first bytes of each tensor and array. It
-cannot see into a compiled library, for which only the sampled calls on both methods remain.
+The check runs before each call of a member, so it compares flat lists in C. It covers every attribute, item and
+variable that `reachable` finds, and all bytes of the arrays and tensors (`weights`). It cannot see into a compiled
+library, for which only the sampled calls on both methods remain.
 """
 
 from __future__ import annotations
@@ -10,10 +10,11 @@ from __future__ import annotations
 import ctypes
 import gc
 import sys
-from collections.abc import Iterator
-from contextlib import nullcontext
+from collections.abc import Collection, Iterator, Sequence
+from copy import copy
 from functools import cache
-from operator import attrgetter, getitem, methodcaller
+from itertools import chain, filterfalse
+from operator import attrgetter, getitem, is_
 from types import FunctionType
 from typing import Any
 
@@ -21,70 +22,66 @@ import numpy as np
 
 from ensemble_runtime.functions.predict.methods import get_own_attribute
 from ensemble_runtime.functions.predict.reachable import Reachable, list_code_names
+from ensemble_runtime.functions.predict.weights import MAX_COMPARED_BYTES, Weights
 
-_COMPARED_BYTES = 256
-"""A write through `tensor.data` or to NumPy changes no version, but nearly always these first bytes of the array."""
 _TRAINING = "training"
 _IGNORED = object()
+_ITEM_BYTES = 64
+"""An item of a container takes about as long to compare as this much of an array."""
+_HAS_DICT_VERSIONS = sys.implementation.name == "cpython" and sys.version_info < (3, 13)
+"""Whether each write to a dictionary changes the word after its length; see PEP 509."""
+_VERSION_OFFSET = object.__basicsize__ + ctypes.sizeof(ctypes.c_ssize_t)
 
-_get_version = attrgetter("_version")
-_get_address = methodcaller("data_ptr")
+_is_training = attrgetter(_TRAINING)
 
 
 class ModelState:
     """A snapshot of a model as it is now, but in eval mode, in which members are built."""
 
-    def __init__(self, model: Any) -> None:
+    def __init__(self, model: Any, *, patches_torch: bool = True) -> None:
+        """See `Weights` for `patches_torch`. `save` leaves torch alone, because it runs in the user's process."""
         self._model = model
+        self._patches_torch = patches_torch
         self._has_run = False
         self._take_snapshot()
 
     def _take_snapshot(self) -> None:
         reachable = Reachable(self._model)
-        self._containers = reachable.containers
-        self._large_containers = reachable.large_containers
-        self._lengths = list(map(len, self._large_containers))
+        self._elements = reachable.elements
+        dicts = list(filter(_has_version, reachable.containers))
+        others = list(filterfalse(_has_version, reachable.containers))
+        self._dict_items = _Items(dicts, reachable.modules)
+        self._other_items = _Items(others, reachable.modules)
+        self._dict_versions = _DictVersions(dicts)
         self._namespaces = list(reachable.variables.values())
         self._names = [name for _, name in reachable.variables]
         self._variables = self._read_variables()
-
+        self._buffers = reachable.buffers
+        self._buffer_copies = list(map(copy, self._buffers))
+        self._tables = reachable.tables
+        self._table_parts = self._read_table_parts()
         self._modes = _list_modules_with_mode(reachable)
         """The modules that must be in eval mode. The flag of any other has no effect."""
-        self._values = self._read_values_with_markers(reachable.modules)
-        self._ignored = [index for index, value in enumerate(self._values) if value is _IGNORED]
-        self._values = gc.get_referents(*self._containers)
+        self._weights = Weights(reachable.arrays, _list_weights(reachable), patches_torch=self._patches_torch)
 
-        with _bypass_torch_modes(reachable.tensors):
-            self._tensors = _list_weights(reachable)
-            self._versions = self._read_versions()
-            self._storages = [tensor.untyped_storage() for tensor in self._tensors]
-            """They keep the addresses of `_views` valid, and unique."""
-            self._views = [*map(_view_tensor, self._tensors), *map(_view_array, reachable.arrays)]
-        self._bytes = b"".join(self._views)
+    @property
+    def compared_bytes(self) -> int:
+        """The cost of a check."""
+        return self._weights.compared_bytes + _ITEM_BYTES * self._other_items.count + sum(map(len, self._buffers))
 
-    def _read_values_with_markers(self, modules: list[Any]) -> list[Any]:
-        """Return the values with a marker in each position that does not count."""
-        marked = []
-        for module in modules:
-            attributes = vars(module)
-            for name in attributes.keys() & {_TRAINING, *_list_derived(module)}:
-                marked.append((attributes, name, attributes[name]))
-        for attributes, name, _ in marked:
-            attributes[name] = _IGNORED
-        try:
-            return gc.get_referents(*self._containers)
-        finally:
-            for attributes, name, value in marked:
-                attributes[name] = value
+    @property
+    def is_too_large(self) -> bool:
+        """Whether a check would take so long that the model always counts as changed."""
+        return self._weights.compared_bytes > MAX_COMPARED_BYTES
 
     def is_in_eval_mode(self) -> bool:
         """Return whether no module whose code reads the training flag has it set."""
-        return not any(map(attrgetter(_TRAINING), self._modes))
+        return not any(map(_is_training, self._modes))
 
     def is_unchanged(self) -> bool:
         """Return whether a member that was built from the snapshot still stands for the model."""
         try:
-            return self.is_in_eval_mode() and self._has_same_values() and self._has_same_weights()
+            return self.is_in_eval_mode() and self._has_same_values() and self._weights.is_unchanged()
         except Exception:  # a new value is compared with `==`, which arrays reject, and which may run any code
             return False
 
@@ -102,25 +99,95 @@ class ModelState:
         return not is_first_call
 
     def _has_same_values(self) -> bool:
-        values = gc.get_referents(*self._containers)
-        if len(values) != len(self._values):
+        versions = self._dict_versions.read()
+        if versions != self._dict_versions.checked:
+            if not self._dict_items.are_unchanged():
+                return False
+            self._dict_versions.checked = versions
+        if self._tables and not _are_identical(self._read_table_parts(), self._table_parts):
             return False
-        for index in self._ignored:
-            values[index] = self._values[index]
-        has_same_lengths = list(map(len, self._large_containers)) == self._lengths
-        return values == self._values and has_same_lengths and self._read_variables() == self._variables
-
-    def _has_same_weights(self) -> bool:
-        with _bypass_torch_modes(self._tensors):
-            has_same_versions = self._read_versions() == self._versions
-        # A view must not be read once its tensor has another address.
-        return has_same_versions and b"".join(self._views) == self._bytes
+        has_same_variables = not self._names or self._read_variables() == self._variables
+        return has_same_variables and self._buffers == self._buffer_copies and self._other_items.are_unchanged()
 
     def _read_variables(self) -> list[Any]:
         return list(map(get_own_attribute, map(getitem, self._namespaces, self._names)))
 
-    def _read_versions(self) -> list[int]:
-        return [*map(_get_version, self._tensors), *map(_get_address, self._tensors)]
+    def _read_table_parts(self) -> list[Any]:
+        """Return the labels and the columns of the tables, which pandas may replace instead of writing to them."""
+        parts = []
+        for table in self._tables:
+            parts += table.axes
+            parts += [block.values for block in table._mgr.blocks]
+        return parts
+
+
+class _Items:
+    """A snapshot of what some containers hold."""
+
+    def __init__(self, containers: Sequence[Any], modules: Collection[Any]) -> None:
+        """The training flags and the derived weights of the torch `modules` do not count."""
+        self._containers = containers
+        self._dicts = [container for container in containers if isinstance(container, dict)]
+        self._keys = self._read_keys()
+        marked = self._read_with_markers(modules)
+        self._ignored = [index for index, value in enumerate(marked) if value is _IGNORED]
+        self._values = gc.get_referents(*containers)
+        self.count = len(self._values)
+
+    def _read_with_markers(self, modules: Collection[Any]) -> list[Any]:
+        """Return the values with a marker in each position that does not count."""
+        marked = []
+        for module in modules:
+            attributes = vars(module)
+            for name in attributes.keys() & {_TRAINING, *_list_derived(module)}:
+                marked.append((attributes, name, attributes[name]))
+        for attributes, name, _ in marked:
+            attributes[name] = _IGNORED
+        try:
+            return gc.get_referents(*self._containers)
+        finally:
+            for attributes, name, value in marked:
+                attributes[name] = value
+
+    def _read_keys(self) -> list[Any]:
+        """The referents of a dictionary lack its keys if they are all strings."""
+        return list(chain.from_iterable(filter(None, self._dicts)))
+
+    def are_unchanged(self) -> bool:
+        """Return whether the containers have equal items."""
+        values = gc.get_referents(*self._containers)
+        if len(values) != self.count:
+            return False
+        for index in self._ignored:
+            values[index] = self._values[index]
+        return values == self._values and (not self._dicts or self._read_keys() == self._keys)
+
+
+class _DictVersions:
+    """Shows in one step that none of many dictionaries was written to, such as those of a forest or a vocabulary."""
+
+    def __init__(self, dicts: Sequence[Any]) -> None:
+        """The caller keeps the dictionaries alive."""
+        addresses = np.array([id(each) + _VERSION_OFFSET for each in dicts], np.intp)
+        first = int(addresses.min()) if dicts else 0
+        self._positions = (addresses - first) // 8
+        words: Any = ctypes.c_uint64 * (int(self._positions.max(initial=-1)) + 1)
+        self._memory = np.frombuffer(words.from_address(first), np.uint64) if dicts else np.zeros(0, np.uint64)
+        """It spans all of the versions, and only they may be read."""
+        self.checked = self.read()
+        """The latest versions with which the dictionaries had their original items."""
+
+    def read(self) -> bytes:
+        """Return the current versions."""
+        return self._memory[self._positions].tobytes()
+
+
+def _has_version(container: Any) -> bool:
+    return _HAS_DICT_VERSIONS and isinstance(container, dict)
+
+
+def _are_identical(values: Sequence[Any], others: Sequence[Any]) -> bool:
+    return len(values) == len(others) and all(map(is_, values, others))
 
 
 def _list_modules_with_mode(reachable: Reachable) -> list[Any]:
@@ -133,8 +200,7 @@ def _list_weights(reachable: Reachable) -> list[Any]:
     derived: set[int] = set()
     for module in reachable.modules:
         derived.update(id(vars(module)[name]) for name in _list_derived(module))
-    tensors = filter(_is_plain, reachable.tensors)
-    return [tensor for tensor in tensors if id(tensor) not in derived]
+    return [tensor for tensor in reachable.tensors if id(tensor) not in derived]
 
 
 @cache
@@ -158,27 +224,3 @@ def _list_derived(module: Any) -> list[str]:
     """Return the attributes that `weight_norm` and `spectral_norm` compute again from the weights in each call."""
     hooks = vars(module).get("_forward_pre_hooks", {}).values()
     return [hook.name for hook in hooks if hasattr(hook, "compute_weight")]
-
-
-def _bypass_torch_modes(tensors: list[Any]) -> Any:
-    """A `Placement` would otherwise be called for each attribute of each tensor."""
-    return sys.modules["torch"]._C.DisableTorchFunction() if tensors else nullcontext()
-
-
-def _is_plain(tensor: Any) -> bool:
-    return str(tensor.layout) == "torch.strided" and not tensor.is_inference() and not tensor.is_nested
-
-
-def _view_tensor(tensor: Any) -> Any:
-    """Return a buffer with the first bytes of a tensor. A NumPy view would forbid resizing it."""
-    is_readable = tensor.is_cpu and tensor.is_contiguous() and tensor.data_ptr()
-    if not is_readable:
-        return b""
-    size = min(_COMPARED_BYTES, tensor.numel() * tensor.element_size())
-    return (ctypes.c_char * size).from_address(tensor.data_ptr())
-
-
-def _view_array(values: np.ndarray[Any, Any]) -> Any:
-    if not values.flags.forc or not values.size:
-        return b""
-    return np.asarray(values).ravel("K").view(np.uint8)[:_COMPARED_BYTES].data

@@ -73,7 +73,7 @@ class ProgramCopy:
         self._placement = placement if pickled.header.had_gpu or placement != ON_CPU else None
         self._objects = load_pickle(io.BytesIO(pickled.content), placement)
         self.models: Mapping[str, Any] = self._objects[MODELS_KEY]
-        self.states = {name: ModelState(model) for name, model in self.models.items()}
+        self.states = {name: ModelState(model, patches_torch=False) for name, model in self.models.items()}
         self.unsuitable: dict[str, str] = {}
         """By model, why none of its calls may go to a member."""
 
@@ -110,14 +110,14 @@ class ImportedProgram(ProgramCopy):
         self.originals = {model.name: model for model in models}
         self.widens_halves = widens_halves
         self.models = {model.name: model.original for model in models}
-        self.states = {name: ModelState(model) for name, model in self.models.items()}
+        self.states = {name: ModelState(model, patches_torch=False) for name, model in self.models.items()}
         self.unsuitable = {}
         self._function = function
 
     def add_model(self, name: str, model: Any) -> None:
         """Trace the calls of a further model from now on."""
         self.models = {**self.models, name: model}
-        self.states[name] = ModelState(model)
+        self.states[name] = ModelState(model, patches_torch=False)
 
     def remove_model(self, name: str) -> None:
         """Stop tracing a model, if it is traced."""
@@ -208,6 +208,9 @@ class Tracer:
         state = self._program.states[name]
         if not state.is_in_eval_mode():
             self.obstacles.setdefault(name, "it is in training mode; call its `eval()`")
+            return False
+        if state.is_too_large:
+            self.obstacles.setdefault(name, "its arrays are too large to check for a change before each call")
             return False
         if not state.is_unchanged():
             self.obstacles.setdefault(name, "the function changes its weights or its settings")
