@@ -14,12 +14,12 @@ _FLOAT_DTYPES = {"tensor(float)": "float32", "tensor(double)": "float64"}
 class OnnxFile:
     """A session of ONNX Runtime."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, model: Path | bytes) -> None:
         import onnxruntime
 
         options = onnxruntime.SessionOptions()
         options.log_severity_level = _FATAL  # a failure is reported once, as an exception
-        self._session = onnxruntime.InferenceSession(path, options, providers=["CPUExecutionProvider"])
+        self._session = onnxruntime.InferenceSession(model, options, providers=["CPUExecutionProvider"])
         self._dtypes = {tensor.name: _to_dtype(tensor.type) for tensor in self._session.get_inputs()}
         self.inputs = list(self._dtypes)
         """An exporter drops those that the model does not use."""

@@ -20,9 +20,10 @@ from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.onnx.provider import session_options
 from ensemble_runtime.backends.torch.graph import freeze_module, has_torchscript, suppress_warnings
 from ensemble_runtime.backends.torch.model import TorchModel, load_fp32_module
+from ensemble_runtime.backends.value_ranges import MAX_NETWORK_VALUE, is_bounded
 from ensemble_runtime.config import Device
 from ensemble_runtime.devices.resources import available_memory
-from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Engine, ModelTarget
+from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Engine, ModelTarget, UnsupportedBatchError
 from ensemble_runtime.engines.openvino import OpenVinoEngine, compile_session
 from ensemble_runtime.engines.torch_stacking import StackedModule
 from ensemble_runtime.engines.torchscript import shared_script
@@ -265,7 +266,13 @@ class OnnxSession:
         return result[0] if self._is_single else tuple(result)
 
     def run_arrays(self, inputs: Sequence[Array]) -> list[Array]:
-        """Run on numpy arrays, without the conversion to tensors and back."""
+        """Run on numpy arrays, without the conversion to tensors and back.
+
+        Raises:
+            UnsupportedBatchError: Only torch computes these values as it should.
+        """
+        if not all(is_bounded(values, MAX_NETWORK_VALUE) for values in inputs):
+            raise UnsupportedBatchError("an input has NaN, infinity or an extreme value")
         result: list[Array] = self._run(self._output_names, dict(zip(self._input_names, inputs, strict=True)))
         return result
 

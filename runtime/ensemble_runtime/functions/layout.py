@@ -12,6 +12,8 @@ from ensemble_runtime.migrations.saved_folders import drop_old_record_fields
 from ensemble_runtime.tables.frame_columns import Column
 
 Scalar = None | bool | int | float | str
+IndexRanges = tuple[tuple[float, float], ...]
+"""The lowest and the highest valid value of each column of a tensor's last axis, or one pair for all."""
 SPARSE_SUFFIXES = (".indices", ".values")
 LAYOUT_FILE = "layout.json"
 """The name of the layout in an archive."""
@@ -203,6 +205,10 @@ class MemberLayout(_Stored):
     """See `EnsembleLayout.packs_rows`."""
     wraps_output: bool = False
     """Whether the whole output of one call is one row of the pipeline."""
+    index_ranges: dict[str, IndexRanges] = Field({}, exclude_if=not_)
+    """For each tensor that an export reads as indices."""
+    known_categories: dict[int, tuple[Scalar, ...]] = Field({}, exclude_if=not_)
+    """By the position of a DataFrame's column: the only categories that the member reads as its model does."""
 
     @property
     def is_serialized(self) -> bool:

@@ -54,6 +54,10 @@ class OriginalModels:
         """By name, the least recently used first."""
         self._lock = threading.Lock()
 
+    def has_same_members(self, ensemble: Transformable | None) -> bool:
+        """Return whether all members' files are those that were written from these models."""
+        return not any(_is_replaced(stored.layout, ensemble) for stored in self._stored.values())
+
     def load(self, name: str, ensemble: Transformable | None) -> Mapping[str, Any]:
         """Return the pickled objects of a model.
 
@@ -61,8 +65,11 @@ class OriginalModels:
             TransformError: It cannot be loaded, or the ensemble serves another file in its place.
         """
         stored = self._stored[name]
-        if ensemble is not None:
-            _check_digests(stored.layout, ensemble)
+        if _is_replaced(stored.layout, ensemble):
+            raise TransformError(
+                f"a call needs the original model '{name}', but its member's file has been replaced; save the "
+                "ensemble again"
+            )
         with self._lock:
             objects = self._loaded.pop(name, None) or self._read(stored)
             self._loaded[name] = objects
@@ -92,11 +99,11 @@ class OriginalModels:
         return self._own_modules
 
 
-def _check_digests(layout: OriginalLayout, ensemble: Transformable) -> None:
+def _is_replaced(layout: OriginalLayout, ensemble: Transformable | None) -> bool:
+    if ensemble is None:
+        return False
     for member in ensemble.members:
         saved_digest = layout.digests.get(member.name)
         if saved_digest is not None and member.model.sha256 != saved_digest:
-            raise TransformError(
-                f"a call needs the original model '{layout.name}', but its member's file has been replaced; save the "
-                "ensemble again"
-            )
+            return True
+    return False

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from copy import deepcopy
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -41,6 +42,7 @@ from ensemble_runtime.functions.transform import (
 )
 from ensemble_runtime.transforms.base import (
     Array,
+    InvalidItemError,
     Split,
     Tensors,
     TransformContext,
@@ -58,6 +60,8 @@ from ensemble_runtime.verification.known_outputs import KnownOutputs
 
 _NETWORK_LIBRARY_BYTES = 2**27
 """A pod reserves twice the profiled memory, which is then about that of importing torch."""
+_MAX_COMPARED_BYTES = 2**21
+"""If the last function can read more, comparing it for each record would cost more than a shared call saves."""
 _MAX_SHARING_RECORDS = 64
 
 
@@ -85,6 +89,8 @@ class ItemFunctions(SeparateFunctions, SavedRecordFunctions):
         self._keeps_state = has_last_function and (self.layout.keeps_state or options.side_effects)
         self._state = ModelState(unwrap_function(self._last_function)) if has_last_function else None
         """All that the last function can read. The sample may lack the branch on which it reads a record's state."""
+        if self._state is not None and self._state.compared_bytes > _MAX_COMPARED_BYTES:
+            self._keeps_state = True
         self._originals = None
         if ORIGINALS_ROLE in context.files:
             self._originals = OriginalModels(context.files[ORIGINALS_ROLE], self._objects[MODULES_KEY])
@@ -136,11 +142,30 @@ class ItemFunctions(SeparateFunctions, SavedRecordFunctions):
         arguments: dict[int, Any] = {}
         try:
             try:
-                return _Prepared(record, position, *self._make_padded_rows(record, arguments))
+                rows, counts = self._make_padded_rows(record, arguments)
+                self._check_domains(record, rows, arguments, context)
+                return _Prepared(record, position, rows, counts)
             except UnfitRowsError as unfit:
                 return _Prepared(record, position, values=self._compute_on_originals(record, arguments, context, unfit))
         except Exception as error:  # the worker reports it, and continues with the next record
             return _Prepared(record, position, error=error)
+
+    def _check_domains(
+        self, record: RecordArguments, rows: Tensors, arguments: dict[int, Any], context: RunContext
+    ) -> None:
+        """Raise `UnfitRowsError` for rows beyond a member's domain, if the original models can compute them."""
+        if self._originals is None or self._last_function is None:
+            return
+
+        def get_argument(member: MemberLayout) -> Any:
+            index = [function.arguments for function in self.layout.functions].index(member.arguments)
+            return arguments[index] if index in arguments else self._preprocess(index, record)
+
+        for member in self.layout.members:
+            if context.members.is_in_domain(member.member, rows, partial(get_argument, member)):
+                continue
+            if self._originals.has_same_members(context.read_ensemble() or self.context.ensemble):
+                raise UnfitRowsError(InvalidItemError(f"member '{member.name}' gets a value beyond its domain"))
 
     def _make_padded_rows(self, record: RecordArguments, arguments: dict[int, Any]) -> tuple[Tensors, dict[str, int]]:
         """Return as many rows for each input, and the number of each without its padding."""

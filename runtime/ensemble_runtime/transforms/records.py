@@ -138,6 +138,10 @@ class Members(ABC):
         """Return where a call of `predict` runs, given the size class of its arguments. Count it for `OWN_METHOD`."""
         return Place.MEMBER
 
+    def is_in_domain(self, member: str, rows: Tensors, get_argument: Callable[[], Any]) -> bool:
+        """Return whether a member is known to equal its model on a call. `get_argument` returns its first argument."""
+        return True
+
     def record_sample(self, sample: CallSample) -> bool:
         """Receive a call that has run in both places, and return whether the member's output is valid."""
         return True

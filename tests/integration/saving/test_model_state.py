@@ -1,5 +1,6 @@
 """Concurrent clients get the results of plain Python from functions that change their models or keep state."""
 
+import math
 import re
 import time
 from random import Random
@@ -143,6 +144,58 @@ def test_random_stateful_functions_equal_plain_python(tmp_path, objective):
         assert sum_metric(url, CALLS, member="plain") == sum(record["steps"].count("plain") for record in records)
     assert re.search(r"plain.*: \d+% of the calls were accelerated", report.manifest.with_suffix(".log").read_text())
     assert served == allow_rounding(list(map(interpreter.predict, records)))
+
+
+def test_values_beyond_a_domain_run_on_the_original_model(tmp_path):
+    torch.manual_seed(0)
+    network = nn.Sequential(nn.Conv1d(1, 2, 1), nn.ReLU(), nn.MaxPool1d(WIDTH), nn.Flatten()).eval()
+
+    def to_signal(record):
+        return torch.tensor([[[math.nan if value is None else value for value in record["x"]]]])
+
+    def is_usable(outputs, record):
+        return not math.isnan(outputs["m"].sum())
+
+    data = [{"x": record["x"]} for record in draw_records(Random(0), 4, STEPS)]
+    report = ensemblectl.save(tmp_path / "saved", {"m": (network, to_signal)}, is_usable, data=data, verify=False)
+    assert report.formats == {"m": "ONNX"}
+
+    gaps = [{"x": [None if column == gap else 0.5 for column in range(WIDTH)]} for gap in range(WIDTH)]
+    with serve(report.manifest) as (url, _):
+        assert predict_concurrently(url, data + gaps) == [True] * len(data) + [False] * len(gaps)
+        assert sum_metric(url, "ensemble_transform_original_calls_total") == len(gaps)
+
+
+class Rounding(nn.Embedding):
+    """Its own method differs from its export as another device's rounding would, which is a lot for an output of 0."""
+
+    def forward(self, indices):
+        return super().forward(indices) + (0 if torch.jit.is_tracing() else 1e-7)
+
+
+def test_each_worker_samples_a_cell_on_the_stored_scale_and_keeps_a_negative_index(tmp_path):
+    table = Rounding.from_pretrained(torch.arange(5.0)[:, None]).eval()
+
+    def predict(record):
+        try:
+            return table(torch.tensor([record["id"]])).item()
+        except IndexError:
+            return -1.0
+
+    spec = {"objective": {"goal": "Latency", "rate": 1}, "serving": {"transformWorkers": 2}}
+    spec["members"] = [{"name": "m", "batchSizes": [1]}]
+    data = [{"id": index} for index in range(1, 5)]
+    options = {"data": data, "verify": False, "manifest": {"spec": spec}}
+    report = ensemblectl.save(tmp_path / "saved", {"m": table}, predict=predict, **options)
+
+    with serve(report.manifest) as (url, _):
+        assert predict_concurrently(url, [{"id": 0}] * 40) == allow_rounding([0.0] * 40)
+        items = [sum_metric(url, "ensemble_transform_items_total", worker=f"transform-{worker}") for worker in (1, 2)]
+        assert sum_metric(url, CALLS, reason="sample") == sum(count > 0 for count in items)
+        assert sum_metric(url, DEMOTED) == 0
+
+        assert predict_concurrently(url, [{"id": -1}, {"id": 5}]) == [-1, -1]
+        assert sum_metric(url, CALLS, reason="domain") == 2
 
 
 class Clipping(nn.Linear):

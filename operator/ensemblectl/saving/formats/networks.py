@@ -24,6 +24,7 @@ from ensemblectl.messages import note, show_notes
 from ensemblectl.saving.formats import folds
 from ensemblectl.saving.formats.causes import add_user_line
 from ensemblectl.saving.formats.guards import add_guard_examples
+from ensemblectl.saving.formats.input_checks import add_input_checks
 from ensemblectl.saving.formats.loops import has_fixed_lengths
 from ensemblectl.saving.formats.onnx_files import check_onnx_file
 from ensemblectl.saving.formats.stored import StoredMember, Task, UnsuitableError, check_outputs, naming_shapes
@@ -201,8 +202,9 @@ def _export_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> Stored
 
 
 def _describe_onnx_file(task: Task, path: Path) -> StoredMember:
+    index_ranges = add_input_checks(path, [example.inputs for example in task.examples])
     taken = check_onnx_file(task, path, {spec.name: spec.name for spec in task.inputs})
-    return StoredMember(path, {"format": ModelFormat.ONNX}, inputs=taken)
+    return StoredMember(path, {"format": ModelFormat.ONNX}, inputs=taken, index_ranges=index_ranges)
 
 
 def _export_program(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:

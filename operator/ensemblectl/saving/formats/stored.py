@@ -12,7 +12,7 @@ from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.functions.layout import MemberLayout
+from ensemble_runtime.functions.layout import IndexRanges, MemberLayout
 from ensemble_runtime.transforms.base import Array, Tensors
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.running.prober import Prober
@@ -72,6 +72,8 @@ class StoredMember:
     """For a tabular format, the features that its backend matches to columns."""
     acceleration: str = ACCELERATED
     """Whether the file has engines, in the words of the report."""
+    index_ranges: Mapping[str, IndexRanges] = field(default_factory=dict)
+    """See `MemberLayout.index_ranges`."""
 
 
 @contextmanager

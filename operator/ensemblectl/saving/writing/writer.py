@@ -15,6 +15,7 @@ from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout, Form,
 from ensemble_runtime.tables.frames import has_pandas_values
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names
+from ensemblectl.saving.formats.domains import add_domain
 from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.saving.observing.observation import Observation
@@ -125,6 +126,7 @@ class FolderWriter:
     def _write_functions(self, members: Sequence[StoredMember], warnings: list[str]) -> dict[str, Any]:
         definition = self.observation.plain.definition
         layout = self._add_digests(members)
+        layout = layout.model_copy(update={"members": tuple(map(add_domain, layout.members, members))})
         objects = {
             "preprocess": [each.function for each in definition.functions],
             definition.last_function: definition.combine,

@@ -7,7 +7,7 @@ import zipfile
 from collections.abc import Callable, Iterator, Sequence
 from copy import copy
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +37,7 @@ from ensemble_runtime.backends.trees.model import (
     softmax,
     stack_predictions,
 )
+from ensemble_runtime.backends.value_ranges import MAX_TABULAR_VALUE, is_bounded
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
@@ -467,15 +468,28 @@ def _expose_forest(estimator: Estimator, head: Any, last: Any, method: str, conv
         return _expose_categorical_booster(estimator, head, last, method, convert)
     names = getattr(last, "feature_names_in_", None)
     is_float64 = hasattr(last, "_predictors")  # the other forests convert to FP32 themselves
-    rejects_missing = _rejects_missing_values(last)
 
     def transform(features: Any) -> Array:
         matrix = features if head is None else head.transform(convert(features))
         matrix = matrix.toarray() if hasattr(matrix, "toarray") else matrix
         matrix = np.ascontiguousarray(matrix, np.float64 if is_float64 else np.float32)
-        if rejects_missing and np.isnan(matrix).any():  # an engine would accept them
+        if is_float64 or is_bounded(matrix, MAX_TABULAR_VALUE):
+            return matrix
+        # An engine would accept all of these values.
+        if np.isinf(matrix).any():
+            raise ValueError(f"{type(last).__name__} does not accept infinity, or a value beyond float32")
+        if not accepts_missing():
             raise ValueError(f"{type(last).__name__} does not accept missing values; fill them in")
         return matrix
+
+    @cache
+    def accepts_missing() -> bool:
+        """That depends on the release, and on settings such as the criterion."""
+        try:
+            predict(np.full((1, last.n_features_in_), np.nan, np.float32))
+        except ValueError:
+            return False
+        return True
 
     def predict(matrix: Array) -> Array:
         return stack_predictions(
@@ -487,15 +501,6 @@ def _expose_forest(estimator: Estimator, head: Any, last: Any, method: str, conv
         return estimator
     key = _type_name(last)
     return replace(estimator, takes_frame=False, predict_frame=None, needs_float64=None, transform_key=key)
-
-
-def _rejects_missing_values(model: Any) -> bool:
-    kind = type(model).__name__
-    if kind.startswith("RandomForest"):
-        return _read_release() < (1, 4)
-    if kind.startswith("ExtraTree"):
-        return _read_release() < (1, 6)
-    return kind.startswith("GradientBoosting")
 
 
 def _expose_categorical_booster(

@@ -171,13 +171,17 @@ class Router:
         rows = route.encode(args, kwargs)
         if rows is None:
             return CallOutcome.ARGUMENTS
+        member = route.member.member
+        get_argument = partial(_get_first_argument, args, kwargs)
+        if member not in record.replaced and not record.members.is_in_domain(member, rows, get_argument):
+            return CallOutcome.DOMAIN
         with self._lock:
             self._computing_thread = threading.get_ident()
             try:
                 outputs = self._take_outputs(record, route, rows) if self._record is record else {}
             finally:
                 self._computing_thread = None
-        if format_member_output(route.member.output.tensors[0], route.member.member) not in outputs:
+        if format_member_output(route.member.output.tensors[0], member) not in outputs:
             return CallOutcome.FAILED
         try:
             return route.codec.decode_output(route.member, outputs)
@@ -211,6 +215,10 @@ def _switch_off_if_stateful(members: Members, member: str, state: ModelState, ob
     if is_stateful:
         members.switch_off(member, "that method leaves state behind")
     return is_stateful
+
+
+def _get_first_argument(args: Arguments, kwargs: Keywords) -> Any:
+    return args[0] if args else next(iter(kwargs.values()))
 
 
 def _measure_size(args: Arguments, kwargs: Keywords) -> int:

@@ -4,15 +4,25 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property
+from typing import Any
 
+from ensemble_runtime.compare.outputs import measure_scales
+from ensemble_runtime.compare.samples import SampleBatch, read_samples
 from ensemble_runtime.compare.tolerances import INT8
 from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig
 from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.engines.guard import EngineGuard
 from ensemble_runtime.engines.tuning_cache import TuningCache
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.functions.domains import declare_domains
+from ensemble_runtime.functions.layout import EnsembleLayout
 from ensemble_runtime.shm.transform_table import CONVERSION, TransformTable
+from ensemble_runtime.storage.cache import FetchedModel, verified_path
+from ensemble_runtime.transforms.base import Array, Tensors
 from ensemble_runtime.transforms.records import CallSample, Members, Place
 from ensemble_runtime.workers.transform.session import WorkerSession
 
@@ -22,16 +32,49 @@ logger = logging.getLogger(__name__)
 class MemberGuards:
     """One worker's guard of each member. A member that it switches off is off in all workers of its set."""
 
-    def __init__(self, config: RuntimeConfig, table: TransformTable, worker: int) -> None:
+    def __init__(
+        self,
+        config: RuntimeConfig,
+        layout: EnsembleLayout,
+        samples: FetchedModel | None,
+        table: TransformTable,
+        worker: int,
+    ) -> None:
+        """The outputs in the file of `samples` give each comparison its scale."""
+        self.domains = declare_domains(layout, config)
+        self._config = config
+        self._outputs = {member.member: member.output.tensors for member in layout.members}
+        self._samples = samples
         self._indices = {member.name: index for index, member in enumerate(config.members)}
         self._flags = table.switched_off[table.find_set(worker)]
+
+    @cached_property
+    def _guards(self) -> dict[str, EngineGuard]:
+        """The first sample creates them. Alone, an output near 0 would make any rounding look like an error."""
+        config = self._config
         has_gpu = any(device.kind is not DeviceKind.CPU for device in config.devices) or bool(config.remotes)
         kind = DeviceKind.GPU if has_gpu else DeviceKind.CPU
-        self._guards = {}
+        batches = self._read_batches()
+        guards = {}
         for member in config.members:
             is_quantized = member.precision is Precision.INT8
             tolerance = INT8.relative if is_quantized else get_rounding_tolerance(member.precision, kind)
-            self._guards[member.name] = EngineGuard(f"member '{member.name}'", [CONVERSION], tolerance, TuningCache())
+            scales = measure_scales(self._list_stored_outputs(batches, member.name), tolerance)
+            guards[member.name] = EngineGuard(f"member '{member.name}'", [CONVERSION], tolerance, TuningCache(), scales)
+        return guards
+
+    def _read_batches(self) -> Sequence[SampleBatch]:
+        if self._samples is not None:
+            with suppress(EnsembleError):  # a later `save` has replaced the file, and the live outputs set the scale
+                return read_samples(verified_path(self._samples), max_requests=0).batches
+        return ()
+
+    def _list_stored_outputs(self, batches: Sequence[SampleBatch], member: str) -> Iterator[list[Array]]:
+        names = self._outputs.get(member, ())
+        for batch in batches:
+            outputs = batch.outputs.get(member, {})
+            if outputs.keys() >= set(names):
+                yield [outputs[name] for name in names]
 
     def is_switched_off(self, member: str) -> bool:
         """Return whether all calls of a member run on the model's own method."""
@@ -65,6 +108,11 @@ class GuardedMembers(Members):
 
     def begin(self) -> None:
         """Serve the calls of further records."""
+
+    def is_in_domain(self, member: str, rows: Tensors, get_argument: Callable[[], Any]) -> bool:
+        """See `Members.is_in_domain`."""
+        domain = self._guards.domains.get(member)
+        return domain is None or domain.contains(rows, get_argument)
 
     def record_sample(self, sample: CallSample) -> bool:
         """See `Members.record_sample`."""

@@ -15,11 +15,11 @@ from functools import lru_cache
 from itertools import chain as flatten
 from typing import Any
 
-from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import DeviceKind, ModelFormat, RuntimeConfig
 from ensemble_runtime.config.sizes import MAX_TABLE_ROWS
 from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.functions.layout import TokenPadding
 from ensemble_runtime.functions.records import Items, RecordArguments
@@ -47,6 +47,7 @@ from ensemble_runtime.workers.transform.guarded_members import GuardedMembers, M
 from ensemble_runtime.workers.transform.local_members import LocalMembers
 from ensemble_runtime.workers.transform.pace import Pace
 from ensemble_runtime.workers.transform.padder import Padder
+from ensemble_runtime.workers.transform.program import Program
 from ensemble_runtime.workers.transform.session import WorkerSession
 
 _REPORT_SECONDS = 0.05
@@ -71,13 +72,13 @@ class RecordRunner:
     def __init__(
         self,
         transform: SavedRecordFunctions,
-        models: Mapping[str, Model],
-        config: RuntimeConfig,
+        program: Program,
         table: TransformTable,
         session: WorkerSession,
         flush_files: Callable[[], None],
     ) -> None:
-        """`models` are the members that were loaded for an ensemble that runs in place."""
+        """`transform` is the only one of the program."""
+        config = program.version.config
         self._flush_files = flush_files if transform.options.side_effects else None
         self._transform = transform
         self._session = session
@@ -93,20 +94,20 @@ class RecordRunner:
         self._pace = Pace(
             shares_calls=transform.shares_calls, is_vectorized=transform.is_vectorized, can_queue=bool(config.in_place)
         )
-        self._members = self._create_members(config, models)
+        self._members = self._create_members(program)
         table.shares_calls[self._worker] = transform.shares_calls
         table.has_only_models[self._worker] = transform.has_only_models
         table.started_task[self._worker] = 0
         self._publish_pace()
 
-    def _create_members(self, config: RuntimeConfig, models: Mapping[str, Model]) -> GuardedMembers:
+    def _create_members(self, program: Program) -> GuardedMembers:
+        config = program.version.config
         table = self._table
         transform = self._transform
-        guards = MemberGuards(config, table, self._worker)
+        guards = MemberGuards(config, transform.layout, program.version.models.get(SAMPLES_KEY), table, self._worker)
         if config.in_place:
-            return LocalMembers(guards, self._session, config, models)
-        is_first_worker = self._worker % table.count == 0
-        sampled = _list_sampled_members(config, transform) if is_first_worker else frozenset()
+            return LocalMembers(guards, self._session, config, program.models)
+        sampled = _list_sampled_members(config, transform)
         worker_set = table.find_set(self._worker)
         padder = Padder(_list_paddings(transform), config, table.has_stopped_padding[worker_set : worker_set + 1])
         specs = transform.context.parts.inputs

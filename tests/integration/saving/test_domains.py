@@ -1,0 +1,342 @@
+"""On any input, a call that is offered to an engine has the library's result, or raises the library's exception."""
+
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from catboost import CatBoostRegressor
+from lightgbm import LGBMRegressor
+from scipy.sparse import csr_matrix
+from sklearn.compose import make_column_transformer
+from sklearn.ensemble import (
+    GradientBoostingRegressor,
+    HistGradientBoostingRegressor,
+    RandomForestRegressor,
+    VotingRegressor,
+)
+from sklearn.impute import SimpleImputer
+from sklearn.linear_model import Ridge
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import OneHotEncoder, StandardScaler
+from torch import nn
+from xgboost import XGBRegressor
+
+import ensemblectl
+from ensemble_runtime.config import Engines, Member, TensorSpec
+from ensemble_runtime.config.call_outcomes import CallOutcome
+from ensemble_runtime.config.transforms.base import format_member_output
+from ensemble_runtime.engines.fusion.group import FusionGroup
+from ensemble_runtime.engines.guard import EngineGuard, GuardedModel
+from ensemble_runtime.engines.registry import ENGINES, load_engine
+from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
+from ensemble_runtime.functions.domains import declare_domains
+from ensemble_runtime.functions.predict.router import RecordCalls, Router
+from ensemble_runtime.functions.predict.routes import list_routes
+from ensemble_runtime.functions.predict.state import ModelState
+from ensemble_runtime.functions.rows import RowCodec
+from ensemble_runtime.members.loader import load_bare_reference
+from ensemble_runtime.transforms.records import Members
+from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
+from ensemblectl.manifest_file import read_manifest
+from support.library_warnings import IGNORE_LIBRARY_WARNINGS
+from support.seeds import read_seed
+
+pytestmark = IGNORE_LIBRARY_WARNINGS
+
+WIDTH = 4
+COLORS = ["blue", "green", "red"]
+ODD_NUMBERS = [np.nan, np.nan, np.inf, -np.inf, 1e39, -1e39, 3e38, 1e300, 1e20, 2.0**53, 5e-324, 0.0, -0.0]
+ODD_INDICES = [-1, -5, -6, -(2**40), 5, 6, 12, 2**31, 2**40]
+ODD_COLORS = ["purple", "", "Red", None]
+CALLS = 60
+UNTESTED_ENGINES = {
+    "onnx.cpu.attention",  # it needs a transformer, and runs in the same ONNX Runtime as the reference
+    "onnx.cpu.onnxruntime-int8",  # these two are not meant to equal the library
+    "onnx.cpu.openvino-int8",
+}
+
+
+@dataclass(frozen=True)
+class Draw:
+    """The values of one call, from which each model takes its own kind of argument."""
+
+    numbers: np.ndarray
+    indices: np.ndarray
+    colors: list
+
+    def to_array(self):
+        return self.numbers.copy()
+
+    def to_sparse(self):
+        return csr_matrix(np.where(np.abs(self.numbers) < 0.5, 0, self.numbers))
+
+    def to_objects(self):
+        return pd.DataFrame(self.numbers).add_prefix("x").assign(color=pd.Series(self.colors, dtype=object))
+
+    def to_categories(self):
+        return self.to_objects().astype({"color": "category"})
+
+    def to_fixed_categories(self):
+        categories = sorted({*COLORS, *self.colors} - {None})
+        return self.to_objects().astype({"color": pd.CategoricalDtype(categories)})
+
+    def to_signal(self):
+        return torch.tensor(self.numbers[:, np.newaxis]).float()
+
+    def to_indices(self):
+        return torch.tensor(self.indices)
+
+
+def draw_usual(random, rows):
+    colors = random.choice(COLORS, rows).tolist()
+    return Draw(random.normal(size=(rows, WIDTH)), random.integers(0, 5, (rows, 2)), colors)
+
+
+def draw_odd(random):
+    """Return usual values with some odd ones, a flat row, or no rows."""
+    draw = draw_usual(random, random.choice([0, 1, 1, 1, 1, 3, 3, 3]))
+    for row in range(len(draw.colors)):
+        if random.random() < 0.5:
+            draw.numbers[row, random.integers(WIDTH)] = random.choice(ODD_NUMBERS)
+        elif random.random() < 0.3:
+            draw.numbers[row] = random.choice([0.0, 1.0])
+        if random.random() < 0.4:
+            draw.indices[row, random.integers(2)] = random.choice(ODD_INDICES)
+        if random.random() < 0.3:
+            draw.colors[row] = ODD_COLORS[random.integers(len(ODD_COLORS))]
+    return draw
+
+
+class Signal(nn.Module):
+    def __init__(self, *, standardizes=False):
+        super().__init__()
+        self.standardizes = standardizes
+        self.layers = nn.Sequential(nn.Conv1d(1, 4, 3, padding=1), nn.ReLU(), nn.MaxPool1d(2), nn.Flatten())
+        self.head = nn.Linear(2 * WIDTH, 1)
+
+    def forward(self, x):
+        if self.standardizes:
+            x = (x - x.mean(2, keepdim=True)) / x.std(2, keepdim=True)
+        return self.head(self.layers(x))
+
+
+class Fields(nn.Module):
+    """Its two fields have 5 and 7 values, and share one table."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("offsets", torch.tensor([0, 5]))
+        self.table = nn.Embedding(12, 3)
+        self.head = nn.Linear(11, 1)
+
+    def forward(self, indices):
+        classes = nn.functional.one_hot(indices[:, 0], 5).float()
+        return self.head(torch.cat([self.table(indices + self.offsets).flatten(1), classes], dim=1))
+
+
+def make_models():
+    """Return each untrained model, with the method of `Draw` that makes its argument."""
+    torch.manual_seed(0)
+    forest = {"n_estimators": 12, "max_depth": 4, "random_state": 0}
+    encoder = make_column_transformer((OneHotEncoder(), ["color"]), remainder=SimpleImputer())
+    vote = VotingRegressor([("forest", RandomForestRegressor(**forest)), ("ridge", Ridge())])
+    estimators = {
+        "forest": (RandomForestRegressor(**forest), Draw.to_array),
+        "monotonic": (RandomForestRegressor(monotonic_cst=[1, 0, 0, 0], **forest), Draw.to_array),
+        "sparse-forest": (RandomForestRegressor(**forest), Draw.to_sparse),
+        "boosting": (GradientBoostingRegressor(**forest), Draw.to_array),
+        "histograms": (HistGradientBoostingRegressor(max_iter=12), Draw.to_categories),
+        "vote": (make_pipeline(StandardScaler(), vote), Draw.to_array),
+        "encoded": (make_pipeline(encoder, RandomForestRegressor(**forest)), Draw.to_objects),
+        "xgboost": (XGBRegressor(enable_categorical=True, n_jobs=1, **forest), Draw.to_categories),
+        "xgboost-fixed": (XGBRegressor(enable_categorical=True, n_jobs=1, **forest), Draw.to_fixed_categories),
+        "lightgbm": (LGBMRegressor(verbose=-1, n_jobs=1, **forest), Draw.to_categories),
+        "catboost": (CatBoostRegressor(verbose=0, allow_writing_files=False, thread_count=1, **forest), Draw.to_array),
+    }
+    networks = {
+        "signal": (Signal().eval(), Draw.to_signal),
+        "standardized": (Signal(standardizes=True).eval(), Draw.to_signal),
+        "fields": (Fields().eval(), Draw.to_indices),
+    }
+    return estimators | networks
+
+
+MODELS = make_models()
+
+
+def fit(estimator, make_argument):
+    training = draw_usual(np.random.default_rng(0), 300)
+    targets = training.numbers.sum(axis=1) + 2 * np.array(list(map(COLORS.index, training.colors)))
+    return estimator.fit(make_argument(training), targets)
+
+
+@torch.no_grad()
+def call_model(model, argument):
+    return model(argument).numpy() if isinstance(model, nn.Module) else model.predict(argument)
+
+
+def find_outcome(function, *arguments):
+    """Return the result of a call, or the type of its exception."""
+    try:
+        return np.array(function(*arguments), float)
+    except Exception as error:
+        return type(error)
+
+
+def assert_same_outcome(actual, expected, context):
+    if isinstance(actual, type) or isinstance(expected, type):
+        assert actual is expected, context
+    else:
+        np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-4, strict=True, err_msg=str(context))
+
+
+def build_engines(target):
+    """Return what each CPU engine makes of a model, under a guard that never samples, and so hides no difference."""
+    member = target.member.model_copy(update={"engines": Engines(pin=("*",))})
+    target = replace(target, member=member)
+    models = {}
+    for name in sorted(ENGINES.list_names(), key=lambda name: ".fusion." in name):  # those build on the others
+        framework, kind, _ = name.split(".")
+        if framework != target.model.framework or kind not in ("cpu", "pipeline", "fusion"):
+            continue
+        folds = [models.get("trees.pipeline.numpy", target.model)] * 2
+        group = FusionGroup([member] * 2, folds, [target.path] * 2, target.inputs, target.outputs, target.device)
+        engine = load_engine(name)
+        subject = group if kind == "fusion" else target
+        with suppress(Exception):  # autotuning skips such an engine too
+            if engine.applies(subject) and (model := engine.build(subject)) is not None:
+                models[name] = model
+    guard = EngineGuard("test", list(models), 1e-4, TuningCache())
+    return {name: GuardedModel(model, target.model, guard) for name, model in models.items()}
+
+
+class OneEngine(Members):
+    """Offers every call to one model of a member, within the domain that a server has."""
+
+    runs_side_by_side = False
+
+    def __init__(self, domains, target, model):
+        self.outcomes = Counter()
+        self._domains = domains
+        self._target = target
+        self._model = model
+
+    def is_in_domain(self, member, rows, get_argument):
+        return self._domains[member].contains(rows, get_argument)
+
+    def count_call(self, member, outcome):
+        self.outcomes[outcome] += 1
+
+    def predict(self, call):
+        (member,) = call.members
+        try:
+            outputs = self._model.predict([call.rows[spec.name].astype(spec.numpy) for spec in self._target.inputs])
+        except Exception:
+            return {}
+        names = [format_member_output(spec.name, member) for spec in self._target.outputs]
+        return dict(zip(names, outputs, strict=False))
+
+
+class Saved:
+    """A function that calls all models, after `save`."""
+
+    def __init__(self, folder):
+        members = {name: model for name, (model, _) in MODELS.items()}
+        makers = {name: make_argument for name, (_, make_argument) in MODELS.items()}
+        for name, model in members.items():
+            if not isinstance(model, nn.Module):
+                fit(model, makers[name])
+
+        def predict(record):
+            draw = draw_usual(np.random.default_rng(record["seed"]), 1 + record["seed"] % 3)
+            return [float(call_model(members[name], makers[name](draw)).sum()) for name in members]
+
+        data = [{"seed": seed} for seed in range(6)]
+        self.report = ensemblectl.save(folder / "saved", members, predict=predict, data=data, verify=False)
+        spec = read_manifest(self.report.manifest).ensemble.spec
+        transform = load_chain(spec, fetch_transform_files(spec, folder / "cache")).transforms[0]
+        self.layout = transform.layout
+        self.domains = declare_domains(self.layout, spec)
+        routes = list_routes(self.layout, RowCodec(self.layout, transform.context.parts.inputs, ()))
+        self.router = Router(members, routes, {name: ModelState(model) for name, model in members.items()})
+        self.targets = {}
+        for member in spec.members:
+            path = self.report.manifest.parent / "members" / member.model.uri.rpartition("/")[2]
+            self.targets[member.name] = load_bare_reference(member, (path, None), spec.inputs, spec.outputs)
+        self.engines = {name: build_engines(target) for name, target in self.targets.items()}
+
+
+@pytest.fixture(scope="module")
+def saved(tmp_path_factory):
+    return Saved(tmp_path_factory.mktemp("domains"))
+
+
+@pytest.fixture(scope="module")
+def scripted(tmp_path_factory):
+    """A TorchScript file of a manifest, whose reference model is the library."""
+    torch.manual_seed(0)
+    path = tmp_path_factory.mktemp("scripted") / "signal.pt"
+    torch.jit.trace(Signal().eval(), torch.ones(2, 1, WIDTH)).save(path)
+    member = Member.model_validate({"name": "signal", "model": {"uri": path.as_uri(), "format": "TorchScript"}})
+    inputs = (TensorSpec(name="x", datatype="FP32", shape=(1, WIDTH)),)
+    outputs = (TensorSpec(name="y", datatype="FP32", shape=(1,)),)
+    target = load_bare_reference(member, (path, None), inputs, outputs)
+    return target, build_engines(target)
+
+
+def draw_calls():
+    random = np.random.default_rng(read_seed() or 0)
+    return [draw_usual(random, 2), *(draw_odd(random) for _ in range(CALLS))]
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_calls_of_a_saved_function_have_the_outcome_of_the_own_method(saved, name):
+    model, make_argument = MODELS[name]
+    calls = [(draw, make_argument(draw)) for draw in draw_calls()]
+    expected = [find_outcome(call_model, model, argument) for _, argument in calls]
+    target = saved.targets[name]
+    for engine, built in {REFERENCE: target.model, **saved.engines[name]}.items():
+        members = OneEngine(saved.domains, target, built)
+        with saved.router.install(), saved.router.activate(RecordCalls(members)):
+            for (draw, argument), outcome in zip(calls, expected, strict=True):
+                assert_same_outcome(find_outcome(call_model, model, argument), outcome, (engine, draw))
+        assert members.outcomes[members.served] > 0, (engine, members.outcomes)
+        assert members.outcomes[CallOutcome.DOMAIN] > 0, (engine, members.outcomes)
+
+
+def assert_engines_equal_reference(target, engines, make_argument):
+    def predict(model, draw):
+        (spec,) = target.inputs
+        rows = np.zeros((len(draw.colors), *spec.shape), spec.numpy)
+        rows[..., :WIDTH] = make_argument(draw)
+        return model.predict([rows])[0]
+
+    for draw in filter(lambda draw: draw.colors, draw_calls()):
+        expected = find_outcome(predict, target.model, draw)
+        for engine, model in engines.items():
+            assert_same_outcome(find_outcome(predict, model, draw), expected, (engine, draw))
+
+
+def test_engines_of_a_torch_file_have_the_outcome_of_torch(scripted):
+    assert_engines_equal_reference(*scripted, Draw.to_signal)
+
+
+@pytest.mark.parametrize("name", ["forest", "monotonic", "boosting", "vote", "catboost"])
+def test_engines_of_a_tabular_file_have_the_outcome_of_its_library(saved, name):
+    assert_engines_equal_reference(saved.targets[name], saved.engines[name], Draw.to_array)
+
+
+def test_every_cpu_engine_is_tested(saved, scripted):
+    tested = {engine for engines in (*saved.engines.values(), scripted[1]) for engine in engines}
+    installed = {name for name in ENGINES.list_names() if name.split(".")[1] in ("cpu", "pipeline", "fusion")}
+    assert installed - tested <= UNTESTED_ENGINES
+
+
+def test_indices_beyond_a_table_never_reach_a_gpu(saved):
+    """There, a lookup would return zeros."""
+    (member,) = [member for member in saved.layout.members if member.name == "fields"]
+    assert list(member.index_ranges.values()) == [((0, 4), (-5, 6))]
