@@ -1275,12 +1275,12 @@ spec:
                   - rule: self.type != 'Functions' || !has(dyn(self).options) || size(dyn(self).options) == ['inputs', 'outputs',
                       'batched', 'postprocess', 'predict', 'namedResults', 'sentRecords', 'exactResults', 'listRecords', 'sideEffects',
                       'stateful', 'variables', 'requiredVariables', 'externalPaths', 'writtenPaths', 'writesFolder', 'discardWrites',
-                      'gpu', 'varyingResults', 'named_results', 'sent_records', 'exact_results', 'list_records', 'side_effects',
-                      'required_variables', 'external_paths', 'written_paths', 'writes_folder', 'discard_writes', 'varying_results'].filter(name,
-                      dyn(self).options[?name].hasValue()).size()
+                      'timeZone', 'gpu', 'varyingResults', 'named_results', 'sent_records', 'exact_results', 'list_records',
+                      'side_effects', 'required_variables', 'external_paths', 'written_paths', 'writes_folder', 'discard_writes',
+                      'time_zone', 'varying_results'].filter(name, dyn(self).options[?name].hasValue()).size()
                     message: unknown option; Functions has inputs, outputs, batched, postprocess, predict, namedResults, sentRecords,
                       exactResults, listRecords, sideEffects, stateful, variables, requiredVariables, externalPaths, writtenPaths,
-                      writesFolder, discardWrites, gpu, varyingResults
+                      writesFolder, discardWrites, timeZone, gpu, varyingResults
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Letterbox' || !has(dyn(self).options) || size(dyn(self).options) == ['fill', 'variableInputs',
@@ -1415,6 +1415,8 @@ spec:
                         `written`, beside the manifest.
 
                         - discardWrites <boolean>: Written files may be lost where a replica cannot keep them. Default: false.
+
+                        - timeZone <string>: The local time zone of the functions, unless TZ is set.
 
                         - gpu <object>: The workers of `predict` run on GPUs, with all its models.
 

@@ -28,6 +28,7 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.externalPaths": 10,
     "transforms.options.sideEffects": 10,
     "transforms.options.stateful": 10,
+    "transforms.options.timeZone": 10,
     "transforms.options.variables": 10,
     "transforms.options.requiredVariables": 10,
     "transforms.options.writesFolder": 10,

@@ -7,11 +7,13 @@ from ensemble_runtime.functions.batched import BatchedFunctions
 from ensemble_runtime.functions.generators import list_unseeded_generators, reseed_generators, watch_seeds
 from ensemble_runtime.functions.predict.transform import PredictFunction
 from ensemble_runtime.functions.single_records import ItemFunctions
+from ensemble_runtime.functions.time_zone import apply_time_zone
 from ensemble_runtime.transforms.base import Transform, TransformContext
 
 
 def load_functions(options: FunctionsOptions, context: TransformContext) -> Transform[FunctionsOptions]:
     """Return the transform for a saved ensemble."""
+    apply_time_zone(options.time_zone)
     watch_seeds()
     transform = _create_transform(options, context)
     reseed_generators(list_unseeded_generators())  # a pickle holds the state that they had during `save`

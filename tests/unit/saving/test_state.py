@@ -6,8 +6,10 @@ import collections
 import copy
 import functools
 import itertools
+import os
 import random
 import sqlite3
+import time
 import zipfile
 
 import numpy as np
@@ -16,8 +18,11 @@ import pytest
 
 import ensemblectl
 from ensemble_runtime.config.transforms.spec import count_transform_workers
+from ensemble_runtime.errors import ModelUnavailableError
 from ensemble_runtime.functions import generators
 from ensemble_runtime.functions.archive import read_archive
+from ensemble_runtime.functions.time_zone import apply_time_zone
+from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.saving.observing.arguments import read_arguments
 from ensemblectl.saving.observing.predict.reference import run_reference
@@ -155,6 +160,29 @@ def test_only_generators_without_a_seed_are_seeded_again(monkeypatch):
 
     assert all(generator.random() != earlier.random() for generator, earlier in zip(unseeded, copies, strict=True))
     assert [generator.random() for generator in seeded] == [create(5).random() for create in kinds]
+
+
+@pytest.mark.parametrize(("variables", "hour"), [({}, 9), ({"TZ": "AAA-2"}, 2)])
+def test_functions_keep_the_time_zone_of_save_unless_the_server_sets_one(tmp_path, variables, hour):
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TZ", "JST-9")
+            time.tzset()
+            report = ensemblectl.save(tmp_path / "saved", predict=len, data=RECORDS[:2], verify=False)
+            patch.delenv("TZ")
+            os.environ.update(variables)
+            time.tzset()
+            spec = read_manifest(report.manifest).ensemble.spec
+            load_chain(spec, fetch_transform_files(spec, tmp_path / "cache"))
+            assert time.localtime(0).tm_hour == hour
+    finally:
+        time.tzset()
+
+
+def test_time_zone_that_the_server_lacks_is_an_error(monkeypatch):
+    monkeypatch.delenv("TZ", raising=False)
+    with pytest.raises(ModelUnavailableError, match="timeZone"):
+        apply_time_zone("Atlantic/Atlantis")
 
 
 def test_draft_of_a_killed_save_is_removed_and_that_of_a_running_one_stays(tmp_path):

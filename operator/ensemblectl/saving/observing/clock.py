@@ -50,7 +50,7 @@ def find_clock_use(plain: PlainEnsemble, signature: Signature, runs: Sequence[Ru
 
     for step in steps:
         warnings.append(
-            f"{step} reads the clock: it is served with the server's date and time zone, and replicas enforce only "
+            f"{step} reads the clock: it is served with the server's date, and replicas enforce only "
             "the other steps; to have it checked too, make the date a column of the record"
         )
     return ClockUse(tuple(inputs), tuple(members), has_dated_results)

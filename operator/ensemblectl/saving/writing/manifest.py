@@ -15,6 +15,7 @@ from ensemble_runtime.config.rules import TRANSFORM_RULE
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import TransformFile
 from ensemble_runtime.functions.result_values import is_whole_result
+from ensemble_runtime.functions.time_zone import read_time_zone
 from ensemble_runtime.functions.values import has_names
 from ensemble_runtime.storage.cache import fetch
 from ensemblectl.authoring import manifest
@@ -78,6 +79,7 @@ def _describe_transform(signature: Signature, rule: RuleSetup | None, files: Map
         predict=signature.layout.predict is not None,
         named_results=_has_named_results(signature),
         exact_results=signature.results is not None,
+        time_zone=read_time_zone(),
     )
     return {"type": options.type_name, "allowCode": True, "files": dict(files), "options": _dump(options)}
 

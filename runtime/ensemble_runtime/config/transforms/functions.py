@@ -84,6 +84,7 @@ class FunctionsOptions(TransformOptions):
         "The folder that keeps what a project writes in its own. Default with `up`: `written`, beside the manifest."
     )
     discard_writes: bool = Field(False, description="Written files may be lost where a replica cannot keep them.")
+    time_zone: str | None = optional("The local time zone of the functions, unless TZ is set.", max_length=64)
     gpu: GpuNeeds | None = optional("The workers of `predict` run on GPUs, with all its models.")
     varying_results: tuple[tuple[str, ...], ...] = Field(
         (),
