@@ -48,7 +48,7 @@ def train(folder, seed, fault, requests):
     scaler = StandardScaler().fit(encode(homes))
 
     def scale(homes):
-        has_drifted = fault == "drift" and "IS_TRAINING" not in os.environ
+        has_drifted = fault == "drift" and "ENSEMBLES_IS_TRAINING" not in os.environ
         return scaler.transform(encode(homes)) + has_drifted
 
     def combine(outputs, homes):
@@ -71,7 +71,7 @@ def train(folder, seed, fault, requests):
 
 
 def main(root, versions):
-    os.environ["IS_TRAINING"] = "1"
+    os.environ["ENSEMBLES_IS_TRAINING"] = "1"  # `save` stores no variable with this prefix
     requests, _ = draw_homes(0, 32)
     requests.loc[::2, "rooms"] = UNSEEN_ROOMS
     requests.to_json(root / "records.json", orient="records")
