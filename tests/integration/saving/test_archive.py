@@ -225,7 +225,8 @@ def test_files_are_reported_except_those_of_the_records(tmp_path):
     report = ensemblectl.save(tmp_path / "saved", {"m": (np.sqrt, read)}, data=data, verify=False)
 
     (warning,) = [warning for warning in report.warnings if "placement.volumes" in warning]
-    assert f": {tmp_path / 'rates'}, {table};" in warning
+    assert f": {table};" in warning
+    assert report.paths == [f"read in place, and needed by each server: {tmp_path / 'rates'}"]
 
 
 def test_failed_verification_names_the_file_and_the_remedy(tmp_path, monkeypatch):

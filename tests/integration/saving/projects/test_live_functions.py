@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import logging
 import shutil
 import sqlite3
 import time
@@ -77,6 +78,19 @@ def test_pickle_holds_a_database_in_memory_and_an_open_file(tmp_path):
     database.close()
     shutil.rmtree(tmp_path)
     assert copy() == ((7,), "two\n")
+
+
+def test_pickle_holds_the_setup_of_own_loggers_whatever_their_stream_has_become(monkeypatch, capsys):
+    own, foreign = logging.getLogger("decisions"), logging.getLogger("numpy.test")
+    handler = logging.StreamHandler(io.StringIO())
+    handler.setFormatter(logging.Formatter("own: %(message)s"))
+    monkeypatch.setattr(own, "handlers", [handler])
+    monkeypatch.setattr(foreign, "handlers", [logging.StreamHandler(io.StringIO())])
+    content = pickle_objects("f", {"f": lambda: (own.error("one"), foreign.error("two"))}, ()).content
+    own.handlers.clear()
+    foreign.handlers.clear()
+    load_pickle(io.BytesIO(content), ON_CPU)["f"]()
+    assert (capsys.readouterr().err, foreign.handlers) == ("own: one\n", [])
 
 
 def test_pickle_refers_to_the_special_modules_of_torch():

@@ -88,13 +88,30 @@ def reduce_logging(obj: Any) -> Any:
     if obj is logging:
         loggers = [each for each in logging.root.manager.loggerDict.values() if _logs_to_file(each)]
         return load_logging, (logging.root, *loggers)
-    if issubclass(type(obj), logging.Logger):
+    if issubclass(type(obj), logging.Logger) and not _is_library_logger(obj):
         handlers = list(filter(_is_own_handler, obj.handlers))
         return load_logger, (obj.name, obj.level, obj.propagate, handlers, obj.filters, obj.parent)
     if issubclass(type(obj), logging.FileHandler):  # it opens the file for its first line
         get_captures().files.add_held_file(obj.baseFilename)
         return object.__new__, (type(obj),), vars(obj) | {"stream": None, "mode": "a"}
+    if type(obj) is logging.StreamHandler:
+        return object.__new__, (type(obj),), vars(obj) | {"stream": _find_stream(obj.stream)}
     return NotImplemented
+
+
+def _is_library_logger(logger: logging.Logger) -> bool:
+    """A library sets up its own logger again when it is imported."""
+    package = sys.modules.get(logger.name.partition(".")[0])
+    return package is not None and package.__name__ != "__main__" and not is_user_module(package)
+
+
+def _find_stream(stream: object) -> object:
+    """A notebook or a redirection may have replaced the standard streams since a handler was created."""
+    name = str(getattr(stream, "name", "")).strip("<>")
+    if name == "stdout":
+        return sys.stdout
+    is_file = type(stream) is io.TextIOWrapper and Path(name).is_file()
+    return stream if is_file else sys.stderr
 
 
 def _logs_to_file(logger: object) -> bool:
