@@ -87,6 +87,30 @@ class Browser:
         node = self.ask("DOM.querySelector", nodeId=root, selector=selector)["nodeId"]
         self.ask("DOM.setFileInputFiles", nodeId=node, files=[str(file)])
 
+    def type(self, selector: str, text: str) -> None:
+        """Replace the content of a field as a user does."""
+        self.run(f"document.querySelector({json.dumps(selector)}).focus(); document.activeElement.select()")
+        if text:
+            self.ask("Input.insertText", text=text)
+        else:
+            self.run("document.execCommand('delete')")
+
+    def paste(self, selector: str, text: str) -> None:
+        """Paste over the content of a field. A headless browser has no clipboard."""
+        is_default = self.run(f"""{{
+            const clipboardData = new DataTransfer();
+            clipboardData.setData("text", {json.dumps(text)});
+            const event = new ClipboardEvent("paste", {{clipboardData, bubbles: true, cancelable: true}});
+            document.querySelector({json.dumps(selector)}).dispatchEvent(event);
+        }}""")
+        if is_default:
+            self.type(selector, text)
+
+    def press_enter(self) -> None:
+        """Press Enter in the field that has the focus."""
+        for kind in ("keyDown", "keyUp"):
+            self.ask("Input.dispatchKeyEvent", type=kind, key="Enter", code="Enter", windowsVirtualKeyCode=13)
+
     def picture(self, file: Path) -> None:
         """Save a PNG screenshot."""
         file.write_bytes(b64decode(self.ask("Page.captureScreenshot", captureBeyondViewport=True)["data"]))

@@ -22,7 +22,7 @@ from ensemble_runtime.config.sizes import CLIENT_LINES, REGIONS_BYTES, queue_row
 from ensemble_runtime.shm.rings import BumpAllocator, SharedText
 from ensemble_runtime.shm.unknown_categories import UnknownCategoryTable
 
-REQUEST_WORDS = 56
+REQUEST_WORDS = 152
 """Words for a gateway's request counters, in addition to one per member."""
 _MAX_RECENT_ERRORS = 10
 _ERROR_BYTES = 512

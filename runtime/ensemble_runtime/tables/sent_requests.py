@@ -21,7 +21,7 @@ EXPECTED_BODY = (
     'instances: expected {"instances": [ROW, ...]}, or else exactly one of `inputs`, `dataframe_records` and '
     "`dataframe_split`"
 )
-_ROW_KEYS = frozenset(("instances", "inputs", "dataframe_records", "dataframe_split"))
+ROW_KEYS = frozenset(("instances", "inputs", "dataframe_records", "dataframe_split"))
 _MAX_CONTAINERS = 2**20
 _MAX_VALUES = 2**23
 """Python objects take up to thirty times the memory of their JSON."""
@@ -57,7 +57,7 @@ class RequestReader:
             DataError: It is malformed, or exceeds a limit.
         """
         document = _load_document(body)
-        row_keys = _ROW_KEYS.intersection(document)
+        row_keys = ROW_KEYS.intersection(document)
         if len(row_keys) != 1:
             raise DataError(EXPECTED_BODY)
         (key,) = row_keys

@@ -323,6 +323,7 @@ class Served:
 
     close_connections: Callable[[], object]
     """Has the effect of SIGUSR1."""
+    call_on_loop: Callable[[Callable[[], object]], object]
 
     def __init__(self, pipeline: ArrayPipeline, address: tuple[str, int], stop: Callable[[], None]) -> None:
         self.pipeline = pipeline
@@ -407,6 +408,7 @@ def running(config: RuntimeConfig) -> Iterator[Served]:
     thread.start()
     served = Served(pipeline, address, stop)
     served.close_connections = lambda: loop.call_soon_threadsafe(draining.set)
+    served.call_on_loop = loop.call_soon_threadsafe
     try:
         yield served
         assert served.idle(), "a request still holds a lease"

@@ -322,7 +322,7 @@ def test_ui_has_a_field_for_each_column(browser: Browser, table: Table, tmp_path
     assert send_records(table, [record]) is None
     assert from_ui == table.take_rows()
 
-    browser.run("document.querySelector('#input1 textarea').value = 'high'")
+    browser.run("document.querySelector('[name=price]').value = 'high'")
     predict("column 'price': got 'high'")
 
 

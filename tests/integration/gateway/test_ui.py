@@ -6,6 +6,7 @@ import json
 import re
 import threading
 import urllib.request
+from bisect import bisect_left
 from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -16,9 +17,15 @@ import pytest
 from PIL import ExifTags, Image
 
 from ensemble_runtime.dispatch.port import CascadeStatus
-from ensemble_runtime.gateway.telemetry.counters import RequestCounters, RequestHistory
-from ensemble_runtime.gateway.ui import load_page
+from ensemble_runtime.gateway.telemetry.counters import (
+    FINE_BOUNDS_SECONDS,
+    LATENCY_BOUNDS_SECONDS,
+    RequestCounters,
+    RequestHistory,
+)
+from ensemble_runtime.gateway.ui.assets import load_page
 from support.browser import Browser
+from support.testbed.processes import free_ports
 
 Start = Callable[..., Any]
 HTML = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
@@ -27,16 +34,8 @@ GRAY = 128
 PHOTO = {"name": "image", "datatype": "UINT8", "shape": [-1, -1, 3], "mediaTypes": ["image/jpeg", "image/png"]}
 IRIS = [{"name": "x", "datatype": "FP32", "shape": [4], "columns": ["a", "b", "c", "d"]}]
 PLAIN_OUTPUT = [{"name": "y", "datatype": "FP32", "shape": [4]}]
-COLUMN_VALUES = "[...document.querySelectorAll('#input0 textarea')].map(field => field.value).join()"
-
-
-def paste(browser: Browser, text: str) -> None:
-    """Paste into the first column's field."""
-    browser.run(f"""{{
-        const clipboardData = new DataTransfer();
-        clipboardData.setData("text", {json.dumps(text)});
-        document.querySelector("#input0 textarea").dispatchEvent(new ClipboardEvent("paste", {{clipboardData}}));
-    }}""")
+COLUMN_VALUES = "[...'abcd'].map(name => document.querySelector(`[name=${name}]`).value).join()"
+RECORD = "/v2/ensemble/record"
 
 
 def url(served: Any) -> str:
@@ -115,7 +114,74 @@ def test_ui_shows_unready_and_unreachable_server(browser: Browser, served: Any) 
     served.pipeline.reason = ""
     browser.shows("✓ ready")
     served.stop()
+    assert "Requests/s" not in browser.shows("✗ server unreachable", "The last data arrived")
+
+
+@pytest.mark.browser
+def test_ui_shows_a_hung_server_as_unreachable(browser: Browser, served: Any) -> None:
+    browser.open(url(served))
+    browser.shows("✓ ready", "Requests/s")
+    release = threading.Event()
+    served.call_on_loop(release.wait)
+    try:
+        shown = browser.shows("✗ server unreachable: no response")
+    finally:
+        release.set()
+    assert "Requests/s" not in shown
+    assert int(re.findall(r"arrived (\d+) s ago", shown)[0]) >= 5
+    browser.shows("✓ ready", "Requests/s")
+
+
+@pytest.mark.browser
+def test_ui_follows_a_restart_with_other_columns(browser: Browser, start: Start) -> None:
+    (port,) = free_ports(1)
+    settings = {"outputs": [PLAIN_OUTPUT[0] | {"kind": "Regression"}], "members": ["m"], "serving": {"pagePort": port}}
+    first = start(tensors=IRIS, **settings)
+    browser.open(f"http://127.0.0.1:{port}/")
+    browser.shows("✓ ready")
+    browser.type("[name=a]", "7")
+    browser.press_enter()
+    browser.shows("ensemble\t7\t1\t1\t1", where="#answer")
+    first.stop()
     browser.shows("✗ server unreachable")
+
+    start(tensors=[IRIS[0] | {"columns": ["d", "c", "b", "a"]}], **settings)
+    assert "ensemble\t7" not in browser.shows("✓ ready", "another ensemble")
+    browser.type("[name=a]", "7")
+    browser.press_enter()
+    browser.shows("ensemble\t1\t1\t1\t7", where="#answer")
+
+
+@pytest.mark.browser
+def test_ui_shows_traffic_that_only_fails(browser: Browser, served: Any) -> None:
+    served.pipeline.failing = {"b": "broken"}
+    browser.open(url(served))
+    browser.shows("✓ ready")
+    while "100% of the requests" not in (shown := browser.shows(where="#figures")):
+        assert served.post_json({"instances": [[1, 2, 3, 4]]}, path="/v1/models/digits:predict").status == 500
+    rates = dict(re.findall(r"(\w+)/s\n([\d.,]+)", shown))
+    assert rates["Errors"] == rates["Requests"] != "0"
+
+
+@pytest.mark.browser
+def test_ui_estimates_any_latency_within_15_percent(browser: Browser, served: Any) -> None:
+    browser.open(url(served))
+    browser.shows("✓ ready")
+    latencies = np.geomspace(2e-4, 80, 500).tolist()
+    buckets = [[[bisect_left(FINE_BOUNDS_SECONDS, seconds), 10]] for seconds in latencies]
+    estimates = browser.run(f"""import("/v2/ensemble/ui/charts.js").then(charts => {buckets}.map(
+        counts => [.5, .99].map(share => charts.estimateQuantile(counts, {list(FINE_BOUNDS_SECONDS)}, share))))""")
+    np.testing.assert_allclose(np.transpose(estimates), [latencies, latencies], rtol=0.15)
+
+
+def test_histogram_counts_each_latency_in_its_bucket(monkeypatch: pytest.MonkeyPatch) -> None:
+    counters = RequestCounters(["a"])
+    expected = [0] * (len(LATENCY_BOUNDS_SECONDS) + 1)
+    monkeypatch.setattr("ensemble_runtime.gateway.telemetry.counters.perf_counter_ns", lambda: 0)
+    for seconds in (*LATENCY_BOUNDS_SECONDS, *np.geomspace(1e-5, 500, 300)):
+        counters.record_success(1, -round(seconds * 1e9), 0, 0)
+        expected[bisect_left(LATENCY_BOUNDS_SECONDS, seconds)] += 1
+    assert counters.buckets == expected
 
 
 @pytest.mark.browser
@@ -146,7 +212,7 @@ def test_ui_accepts_and_escapes_text(browser: Browser, start: Start, tmp_path: P
     browser.shows("✓ ready", "x: BYTES, 1")
     browser.run("document.getElementById('input0').value = '3 <b>cats</b>, \\n1 dog'")
     browser.run("document.querySelector('button.main').click()")
-    shown = browser.shows("Response time", where="#answer")
+    shown = browser.shows("ensemble", where="#answer table")
     assert shown.count("3 <b>cats</b>, ") == 2
     (tmp_path / "review.txt").write_text("from a file")
     browser.choose("#file", tmp_path / "review.txt")
@@ -220,13 +286,13 @@ def test_table_endpoint_matches_names_and_has_a_limit(start: Start) -> None:
 def test_ui_reads_files_and_pasted_tables_by_column_name(browser: Browser, start: Start, tmp_path: Path) -> None:
     browser.open(url(start(tensors=IRIS, outputs=PLAIN_OUTPUT, members=["m"])))
     browser.shows("✓ ready")
-    assert browser.shows("a", where="#input0").split() == ["a", "b", "c", "d"]
     tensor = {"name": "x", "datatype": "FP32", "shape": [2, 4], "data": [1, 2, 3, 4, 9, 9, 9, 9]}
     files = {
         "long.csv": ("id,d,c,b,a\n7,4,3,2,1\n" + "8,9,9,9,9\n" * 9000).encode("utf-16"),
         "request.json": json.dumps({"inputs": [tensor]}).encode(),
         "records.json": json.dumps([{"d": 4, "c": 3, "b": 2, "a": 1, "id": "x"}]).encode(),
         "rows.json": b"[[1, 2, 3, 4], [9, 9, 9, 9]]",
+        "lines.jsonl": b'{"b": 2, "a": 1, "c": 3, "d": 4}\n' * 9000,
     }
     for name, content in files.items():
         (tmp_path / name).write_bytes(content)
@@ -235,25 +301,84 @@ def test_ui_reads_files_and_pasted_tables_by_column_name(browser: Browser, start
         browser.shows("Loaded the first row", where="#notes")
         assert browser.run(COLUMN_VALUES) == "1,2,3,4", name
 
-    paste(browser, "\u22125 2 3 4")
-    browser.run("document.querySelector('button.main').click()")
-    browser.shows("ensemble\t-5\t2\t3\t4", where="#answer")
-    browser.run("document.getElementById('random').click()")
-    paste(browser, "d\tc\tb\ta\n8\t7\t6\t5")
+    browser.paste("[name=a]", "d\tc\tb\ta\tid\n8\t7\t6\t\u22125\t17")
     browser.shows("Loaded the first row", where="#notes")
-    assert browser.run(COLUMN_VALUES) == "5,6,7,8"
-    paste(browser, "a,b,d\n1,2,4")
-    browser.shows("missing columns: c", where="#answer")
+    browser.run("document.querySelector('button.main').click()")
+    browser.shows("ensemble\t-5\t6\t7\t8", where="#answer")
+    browser.paste("[name=a]", "a,b,d\n1,2,4")
+    browser.shows("lacks these keys: c", where="#notes")
+    browser.paste("[name=a]", "17\t1\t2\t3\t4")
+    browser.shows("got 5 cells, expected 4", where="#answer")
+    assert browser.run(COLUMN_VALUES) == ",,,"
 
 
 @pytest.mark.browser
-def test_ui_starts_with_the_first_example_and_rounds_predictions(browser: Browser, start: Start) -> None:
+def test_ui_keeps_a_decimal_comma_in_its_field(browser: Browser, start: Start) -> None:
+    browser.open(url(start(tensors=IRIS, outputs=[PLAIN_OUTPUT[0] | {"kind": "Regression"}], members=["m"])))
+    browser.shows("✓ ready")
+    browser.paste("[name=a]", "31,5")
+    browser.press_enter()
+    browser.shows("ensemble\t31.5\t1\t1\t1", where="#answer")
+    browser.type("[name=a]", "1,234")
+    assert browser.shows(where="#answer") == "", "a result never stays below other inputs"
+    browser.press_enter()
+    browser.shows("column 'a': got '1,234'", where="#answer")
+
+
+@pytest.mark.parametrize(
+    ("text", "values"),
+    [
+        ("1 2  3 4", "1 2 3 4"),
+        ("\t2\t3\t\r\n", "null 2 3 null"),
+        ("1,5\t2,5\t3\t4", "1.5 2.5 3 4"),
+        ("1,5;2;3;", "1.5 2 3 null"),
+        (",2.5, 3,4", "null 2.5 3 4"),
+        ("A;B;C;D\n1,5;2;3;4\n", "1.5 2 3 4"),
+        (",a,b,c,d\n0,1,,3,4\n", "1 null 3 4"),
+        ('{"columns": ["a", "b", "c", "d"], "data": [[1, 2, 3, 18446744073709551617]]}', "1 2 3 18446744073709551617"),
+        ('\ufeff{"instances": [{"a": 1, "b": "2", "c": null, "d": [4]}]}', '1 "2" null [4]'),
+        ("[1, 2, 3, 4]", "1 2 3 4"),
+    ],
+)
+def test_record_endpoint_reads_rows_as_people_paste_them(start: Start, text: str, values: str) -> None:
+    response = start(tensors=IRIS, outputs=PLAIN_OUTPUT).post(text.encode(), path=RECORD)
+    assert response.json["record"] == [list(pair) for pair in zip("abcd", values.split(), strict=True)]
+
+
+def test_record_endpoint_rejects_what_it_cannot_place(start: Start) -> None:
+    served = start(tensors=IRIS, outputs=PLAIN_OUTPUT)
+    causes = {
+        b"7,1,2,3,4": "got 5 cells",
+        b"1,234;2;3;4": "thousands",
+        b"e,f\n1,2": "add a header",
+        b'{"a": ': "not valid JSON",
+        b"[" * 100_000: "not valid JSON",
+        b"[]": "4 values",
+        b"": "empty",
+    }
+    for body, cause in causes.items():
+        response = served.post(body, path=RECORD)
+        assert (response.status, cause in response.json["error"]) == (400, True), response.json
+    assert served.exchange(served.head(b"1" * (2**20 + 1), path=RECORD)).status == 413
+
+
+@pytest.mark.browser
+def test_ui_starts_with_the_first_example_and_shows_exact_values(browser: Browser, start: Start) -> None:
     examples = ["50", "0.123456789", "1234567.8", "0.00000123456", "1", "1", "1", "1"]
     outputs = [PLAIN_OUTPUT[0] | {"kind": "Regression"}]
     browser.open(url(start(tensors=[IRIS[0] | {"examples": examples}], outputs=outputs, members=["m"])))
     browser.shows("✓ ready")
     browser.run("document.querySelector('button.main').click()")
-    browser.shows("ensemble\t50\t0.12346\t1234568\t0.0000012346\n", where="#answer")
+    browser.shows("ensemble\t50\t0.12345679\t1234567.8\t0.00000123456\n", where="#answer")
+
+
+@pytest.mark.browser
+def test_ui_shows_scalars_in_one_table(browser: Browser, start_items: Start) -> None:
+    outputs = [{"name": "id", "datatype": "INT64", "shape": []}, {"name": "price", "datatype": "FP64", "shape": []}]
+    result = {"id": np.array(2**60 + 1), "price": np.array(123456.78)}
+    browser.open(url(start_items([{"name": "x", "datatype": "FP32", "shape": [1]}], outputs, lambda _: result)))
+    predict(browser, "1", f"ensemble\t{2**60 + 1}\t123456.78")
+    assert browser.run("document.querySelectorAll('#answer table').length") == 1
 
 
 @pytest.mark.browser
@@ -436,7 +561,7 @@ def test_ui_fits_twelve_members_and_pins_device_column(browser: Browser, start: 
     served = start(members=[f"resnet-{size}" for size in range(12)])
     browser.open(url(served), 1600)
     browser.shows("✓ ready", "resnet-11")
-    region = "document.querySelector('.wide')"
+    region = "document.querySelector('#matrix .wide')"
     assert browser.run(f"{region}.scrollWidth <= {region}.clientWidth")
     browser.open(url(served), 360)
     browser.shows("✓ ready", "resnet-11")
@@ -450,11 +575,17 @@ def test_root_returns_server_metadata_to_non_browsers(served: Any) -> None:
     assert served.get("/").json == served.get("/v2").json | {"status": "alive"}
 
 
+def test_only_scripts_are_served(served: Any) -> None:
+    assert served.get("/v2/ensemble/ui/main.js").status == 200
+    assert served.get("/v2/ensemble/ui/..%2Fform.py").status == 404
+
+
 def test_ui_can_be_disabled(start: Start) -> None:
     served = start(serving={"page": False})
     head = f"GET / HTTP/1.1\r\nHost: h\r\nAccept: {HTML['Accept']}\r\n\r\n"
     assert served.exchange(head.encode()).json == served.get("/").json
-    assert served.get("/v2/ensemble/status").status == 404
+    for path in ("/v2/ensemble/status", "/v2/ensemble/ui/main.js", RECORD):
+        assert served.get(path).status == 404
     assert served.post(b"a,b,c,d\n1,2,3,4\n", path=TABLE).status == 404
 
 

@@ -15,7 +15,7 @@ from pydantic import ValidationError
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.gateway.protocol.columns import Field
 from ensemble_runtime.gateway.protocol.matching import FieldMatcher
-from ensemble_runtime.gateway.ui import read_first_row
+from ensemble_runtime.gateway.ui.form import read_first_row
 from ensemble_runtime.saved_objects import identify_saved_object
 from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.tables.csv_tables import read_table

@@ -15,7 +15,7 @@ import pytest
 
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.gateway.ui import read_first_row
+from ensemble_runtime.gateway.ui.form import read_first_row
 from ensemble_runtime.tables.batches import read_columns
 from ensemble_runtime.tables.table_schema import TableSchema
 from ensemblectl.client.server import ServedModel, TensorMetadata

@@ -42,7 +42,9 @@ from ensemble_runtime.gateway.request import InferenceCall
 from ensemble_runtime.gateway.response import ZLIB_WBITS, Response, error_response
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.gateway.telemetry.prometheus import CONTENT_TYPE, read_gateway_seconds, render_metrics
-from ensemble_runtime.gateway.ui import build_status, load_page, read_first_row
+from ensemble_runtime.gateway.ui.assets import SCRIPT_ROUTE, load_page, load_scripts
+from ensemble_runtime.gateway.ui.form import MAX_FILE_BYTES, describe_record, read_first_record, read_first_row
+from ensemble_runtime.gateway.ui.status import build_status
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
 _PUBLIC_ROUTES = frozenset(
@@ -55,9 +57,10 @@ _PUBLIC_ROUTES = frozenset(
         "/v2/models/{model}/versions/{version}/ready",
         "/v1/models/{model}",
         "/v1/models/{model}/versions/{version}",
+        SCRIPT_ROUTE,
     )
 )
-"""The health checks, which need no API key because probes have none."""
+"""They need no API key, because probes have none, and the web UI's scripts must load before they can ask for one."""
 
 MAX_CONTROL_BODY_BYTES = 4096
 """The body limit of requests other than inference and the web UI's tables."""
@@ -106,6 +109,9 @@ def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Applic
         (("/v2/ensemble/progress/{id}",), "GET", endpoints.progress),
         (("/v2/ensemble/status",), "GET", endpoints.status),
         (("/v2/ensemble/table",), "POST", endpoints.table),
+        (("/v2/ensemble/record",), "GET", endpoints.record_keys),
+        (("/v2/ensemble/record",), "POST", endpoints.record),
+        ((SCRIPT_ROUTE,), "GET", endpoints.script),
         (("/metrics",), "GET", endpoints.metrics if serving.metrics_port is None else endpoints.metrics_moved),
     )
     return app
@@ -161,6 +167,28 @@ class Endpoints:
         raw, loop = await self._read_small_body(request, INLINE_BYTES), asyncio.get_running_loop()
         row = await loop.run_in_executor(self._service.file_executor, read_first_row, raw, self._service.inputs)
         return _json_response(row)
+
+    async def record_keys(self, request: web.Request) -> web.Response:
+        """Return the keys for which the web UI's form has fields."""
+        self._check_ui()
+        return _json_response(describe_record(self._service.config))
+
+    async def record(self, request: web.Request) -> web.Response:
+        """Return the first record of a file or of pasted rows for the web UI's form."""
+        self._check_ui()
+        raw = await self._read_small_body(request, MAX_FILE_BYTES)
+        inputs = self._service.config.request_signature.inputs
+        loop = asyncio.get_running_loop()
+        return _json_response(await loop.run_in_executor(self._service.file_executor, read_first_record, raw, inputs))
+
+    async def script(self, request: web.Request) -> web.Response:
+        """Return a script of the web UI."""
+        self._check_ui()
+        body = load_scripts().get(request.match_info["name"])
+        if body is None:
+            raise not_found("the web UI has no such script")
+        headers = {"Cache-Control": "no-cache", "X-Content-Type-Options": "nosniff"}
+        return web.Response(body=body, content_type="text/javascript", charset="utf-8", headers=headers)
 
     def _check_ui(self) -> None:
         if not self._page:

@@ -6,18 +6,24 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable
 from itertools import pairwise, product
+from operator import sub
 from time import perf_counter_ns, time
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from ensemble_runtime.gateway.errors import FailureReason, RequestError
 from ensemble_runtime.shm.gateway_tables import REQUEST_WORDS, SharedCounters
 
 LATENCY_BOUNDS_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 """Upper bounds of the latency histogram's buckets. A final bucket is unbounded."""
+_STEPS = (1, 1.15, 1.31, 1.5, 1.7, 1.95, 2.2, 2.5, 2.75, 3, 3.4, 3.9, 4.4, 5, 5.74, 6.6, 7.58, 8.7)
+FINE_BOUNDS_SECONDS = tuple(float(f"{step}e{exponent}") for exponent, step in product(range(-4, 2), _STEPS))
+"""The bounds that are counted. They include the histogram's, and are close enough for a quantile within 15%."""
 SAMPLE_SECONDS, HISTORY_SECONDS = 5, 300
 """The resolution and the length of the web UI's charts."""
 
-_BOUNDS_NS = tuple(round(bound * 1e9) for bound in LATENCY_BOUNDS_SECONDS)
+_BOUNDS_NS = tuple(round(bound * 1e9) for bound in FINE_BOUNDS_SECONDS)
+_HISTOGRAM_EDGES = (0, *(FINE_BOUNDS_SECONDS.index(bound) + 1 for bound in LATENCY_BOUNDS_SECONDS), None)
+"""Each bucket of the histogram is the slice of the fine buckets between two of these."""
 
 _REJECTION_REASONS = {
     401: "unauthenticated",
@@ -32,7 +38,7 @@ _REJECTION_REASONS = {
 
 # Counter layout: scalars, latency buckets, failures by reason, rejections, log results, and missing counts by member.
 _ROWS, _PARTIAL, _RECEIVE, _PIPELINE, _ENCODE, _FAILED_NS, _LAST, _COMBINATION, _BUCKETS = range(9)
-_FAILED = _BUCKETS + len(LATENCY_BOUNDS_SECONDS) + 1
+_FAILED = _BUCKETS + len(FINE_BOUNDS_SECONDS) + 1
 _REASONS = {reason: _FAILED + index for index, reason in enumerate(FailureReason)}
 _REJECTIONS = {
     labels: _FAILED + len(_REASONS) + index
@@ -114,7 +120,7 @@ class RequestCounters:
     @property
     def succeeded(self) -> int:
         """The number of successful requests."""
-        return sum(self.buckets)
+        return sum(self.fine_buckets)
 
     @property
     def explained(self) -> int:
@@ -134,6 +140,12 @@ class RequestCounters:
     @property
     def buckets(self) -> list[int]:
         """Successful requests per latency bucket; see `LATENCY_BOUNDS_SECONDS`."""
+        counts = self.fine_buckets
+        return [sum(counts[start:end]) for start, end in pairwise(_HISTOGRAM_EDGES)]
+
+    @property
+    def fine_buckets(self) -> list[int]:
+        """Like `buckets`, for `FINE_BOUNDS_SECONDS`."""
         return [self._total(index) for index in range(_BUCKETS, _FAILED)]
 
     @property
@@ -183,28 +195,37 @@ class RequestCounters:
         return round((time() - (perf_counter_ns() - last) / 1e9) * 1e3) if last else 0
 
 
+class _Sample(NamedTuple):
+    time: float
+    rows: int
+    failed: int
+    buckets: list[int]
+
+
 class RequestHistory:
     """Periodic samples of the counters. They cover all gateways, so each gateway reports the same traffic."""
 
     def __init__(self, counters: RequestCounters) -> None:
         self._counters = counters
-        self._samples: deque[tuple[float, int, list[int]]] = deque(maxlen=HISTORY_SECONDS // SAMPLE_SECONDS + 1)
+        self._samples: deque[_Sample] = deque(maxlen=HISTORY_SECONDS // SAMPLE_SECONDS + 1)
 
     def sample(self, now: float) -> None:
         """Record the counters if a sample is due. `now` is a monotonic time in seconds."""
-        if not self._samples or round(now - self._samples[-1][0]) >= SAMPLE_SECONDS:
-            self._samples.append((now, self._counters.rows, self._counters.buckets))
+        counters = self._counters
+        if not self._samples or round(now - self._samples[-1].time) >= SAMPLE_SECONDS:
+            self._samples.append(_Sample(now, counters.rows, sum(counters.failed.values()), counters.fine_buckets))
 
     def get_intervals(self, now: float) -> list[dict[str, Any]]:
-        """Return the age of each interval's end, its length, its rows, and its requests by latency bucket."""
-        return [
-            {
-                "age": round(now - end, 1),
-                "seconds": round(end - start, 2),
-                "rows": rows - old_rows,
-                "latency": [
-                    [i, new - old] for i, (old, new) in enumerate(zip(before, after, strict=True)) if new > old
-                ],
+        """Return the age of each interval's end, its length, its rows, its failures, and its requests by bucket."""
+        intervals = []
+        for start, end in pairwise(self._samples):
+            counts = map(sub, end.buckets, start.buckets)
+            interval = {
+                "age": round(now - end.time, 1),
+                "seconds": round(end.time - start.time, 2),
+                "rows": end.rows - start.rows,
+                "failed": end.failed - start.failed,
+                "latency": [[bucket, count] for bucket, count in enumerate(counts) if count],
             }
-            for (start, old_rows, before), (end, rows, after) in pairwise(self._samples)
-        ]
+            intervals.append(interval)
+        return intervals
