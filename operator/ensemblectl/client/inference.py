@@ -589,9 +589,13 @@ def mask_nan_labels(outputs: Arrays, server: ServedModel) -> tuple[Arrays, NDArr
         spec = specs.get(name)
         if values.dtype.kind not in "fO" and (spec is None or spec.labels):
             own = np.flatnonzero(is_nan[spec.of]) if spec and spec.of in is_nan and spec.of else rows
-            labels = np.ma.masked_array(values.copy(), False)
-            if spec is None or not spec.is_derived:  # a vote has a result even without probabilities
-                labels[own] = "" if values.dtype.kind == "U" else np.array(-1).astype(values.dtype)
-            labels[own] = np.ma.masked
-            masked[name] = labels
+            masked[name] = _mask_labels(values, own, is_derived=spec is not None and spec.is_derived)
     return masked, rows
+
+
+def _mask_labels(values: NDArray[Any], rows: NDArray[Any], *, is_derived: bool) -> NDArray[Any]:
+    labels = np.ma.masked_array(values.copy(), False)
+    if not is_derived:  # a vote has a result even without probabilities
+        labels[rows] = "" if values.dtype.kind == "U" else np.array(-1).astype(values.dtype)
+    labels[rows] = np.ma.masked
+    return labels
