@@ -8,7 +8,7 @@ from time import monotonic
 from typing import Any
 
 from ensemble_runtime.config.transforms.spec import find_functions_options
-from ensemble_runtime.dispatch.port import CascadeStatus, Health
+from ensemble_runtime.dispatch.port import CascadeStatus, CellStatus, Health
 from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.gateway.telemetry.counters import FINE_BOUNDS_SECONDS
 
@@ -31,34 +31,12 @@ def build_status(service: InferenceService, health: Health) -> dict[str, Any]:
         "latency": [[bound, count] for bound, count in zip(bounds, counters.fine_buckets, strict=True) if count],
         "latency_bounds": FINE_BOUNDS_SECONDS,
         "history": service.history.get_intervals(monotonic()),
-        "members": {
-            member.name: [
-                member.rows,
-                member.agreeing if member.distance_sum is None else member.distance_sum,
-                member.distance_sum is None,
-            ]
-            for member in health.members
-            if member.rows
-        },
+        "members": _list_agreements(health),
         "cascade": _cascade_status(health.cascade),
         "missing": {member: count for member, count in counters.missing.items() if count},
         "unknown_categories": [[*labels, rows] for labels, rows in health.unknown_categories.items()],
         "queues": {member: rows for member, rows in health.queue_rows.items() if rows},
-        "cells": [
-            [
-                c.device,
-                c.member,
-                c.batch_size,
-                c.state,
-                c.rows,
-                round(c.busy_seconds, 3),
-                c.errors,
-                c.restarts,
-                c.engines,
-                c.demoted_engines,
-            ]
-            for c in health.cells
-        ],
+        "cells": list(map(_describe_cell, health.cells)),
         "calls": health.calls,
         "calls_in_place": bool(config.in_place and functions and functions.predict),
         "transform_workers": list(map(asdict, health.transform_workers)),
@@ -67,6 +45,21 @@ def build_status(service: InferenceService, health: Health) -> dict[str, Any]:
             for record in service.recent_errors.latest()
         ],
     }
+
+
+def _list_agreements(health: Health) -> dict[str, tuple[int, float | None, bool]]:
+    """Return each member's compared rows, its agreeing rows or summed distance, and whether it is a classifier."""
+    agreements = {}
+    for member in health.members:
+        total = member.agreeing if member.distance_sum is None else member.distance_sum
+        if member.rows:
+            agreements[member.name] = (member.rows, total, member.distance_sum is None)
+    return agreements
+
+
+def _describe_cell(cell: CellStatus) -> tuple[object, ...]:
+    counters = (cell.rows, round(cell.busy_seconds, 3), cell.errors, cell.restarts)
+    return (cell.device, cell.member, cell.batch_size, cell.state, *counters, cell.engines, cell.demoted_engines)
 
 
 def _cascade_status(cascade: CascadeStatus | None) -> dict[str, Any] | None:
