@@ -79,7 +79,8 @@ def cluster(request: pytest.FixtureRequest, foreign: Foreign | None) -> Iterator
         machines: Machines = request.getfixturevalue("machines")
         cluster = Cluster.installed(machines, helm)
         yield cluster
-        asked = machines.plane.requests(cluster.chart.user)
+        # A quota or a missing ServiceAccount may reject a dry run, which needs the same permission as a real pod.
+        asked = [request for request in machines.plane.requests(cluster.chart.user) if not request.is_dry_run]
         # A terminating namespace rejects every creation, which is not an RBAC failure.
         assert asked and not [one for one in asked if one.code == 403 and "being terminated" not in one.message]
         return
