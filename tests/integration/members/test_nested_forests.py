@@ -174,7 +174,7 @@ COMPOSITES = {
     "target": (TransformedTargetRegressor(TREES_ON_TOP, func=np.log, inverse_func=np.exp), np.exp(AMOUNTS), 1),
     "sigmoid": (CalibratedClassifierCV(make_classifiers()[0][1], cv=2), CLASSES > 0, 2),
     "isotonic": (CalibratedClassifierCV(make_classifiers()[0][1], cv=2, method="isotonic"), CLASSES > 0, 0),
-    "labels": (ensemble.StackingClassifier(make_classifiers()[:1], cv=2, stack_method="predict"), CLASSES, 0),
+    "labels": (ensemble.StackingClassifier(make_classifiers()[:1], cv=2, stack_method="predict"), CLASSES, 1),
 }
 
 

@@ -56,7 +56,9 @@ def test_members_without_engines_are_reported(tmp_path):
     report = ensemblectl.save(tmp_path / "price", members, data=NUMBERS, verify=False, manifest=manifest)
 
     assert list(report.acceleration) == list(members)
-    assert [name for name, text in report.acceleration.items() if not text.startswith("not accelerated")] == ["trees"]
+    accelerated = [name for name, text in report.acceleration.items() if not text.startswith("not accelerated")]
+    assert accelerated == ["trees", "ridge", "stack"]
+    assert "LGBMRegressor" not in report.acceleration["stack"]
 
 
 def test_missing_engines_are_reported_with_their_remedies(tmp_path, monkeypatch):

@@ -71,5 +71,5 @@ def describe_estimator_engines(estimator: Estimator) -> str:
 
     description = describe_tree_engines(estimator)
     if description.startswith(_IN_LIBRARY) and has_kernels(estimator):
-        return description.replace(_IN_LIBRARY, "accelerated in part (the steps of its pipeline)")
+        return description.replace(_IN_LIBRARY, "accelerated in part (its steps, without their validation)")
     return description

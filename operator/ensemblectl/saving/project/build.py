@@ -256,7 +256,7 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str]) -> 
         if causes:
             raise UnconvertedError(causes) from error
         raise
-    unplanned = {name: f"runs as it is, because {obstacle}" for name, obstacle in obstacles.items()}
+    unplanned = {name: _describe_unplanned(models.get(name), obstacle) for name, obstacle in obstacles.items()}
     return replace(report, calls={**report.calls, **unplanned})
 
 
@@ -264,6 +264,13 @@ def _explain_no_members(patterns: Sequence[str], *, has_models: bool) -> str:
     if list(patterns) == [_NO_MEMBER]:
         return f"--member is {_NO_MEMBER}"
     return "none of them can be a member" if has_models else "it calls no model of a supported library"
+
+
+def _describe_unplanned(found: FoundModel | None, obstacle: str) -> str:
+    """`found` is None for a further method of a model."""
+    is_estimator = found is not None and any(base.__module__ == "sklearn.base" for base in type(found.model).__mro__)
+    exception = "; the workers accelerate its parts where that is faster" if is_estimator else ""
+    return f"runs as it is, because {obstacle}{exception}"
 
 
 def _find_faulty_members(message: str, names: Iterable[str]) -> dict[str, str]:

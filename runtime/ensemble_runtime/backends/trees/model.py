@@ -151,6 +151,8 @@ class NestedForests:
     forests: Sequence[Any]
     """All random forests, including those that are also among `parts`."""
     parts: Sequence[NestedPart]
+    classifiers: Sequence[Any] = ()
+    """Those whose `predict` is called, and returns the class with the highest probability."""
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import zipfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import replace
 from functools import cache, partial
@@ -17,12 +17,11 @@ from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees import catboost, lightgbm, xgboost
 from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective
 from ensemble_runtime.backends.trees.booster_steps import (
-    MAX_DENSE_FEATURES,
     can_expose_booster,
     expose_booster,
     has_unplaced_categories,
 )
-from ensemble_runtime.backends.trees.composites import list_replaceable_calls
+from ensemble_runtime.backends.trees.composites import list_argmax_classifiers, list_replaceable_calls, walk_objects
 from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.lineage import find_feature_names, is_from_library, trace_features
 from ensemble_runtime.backends.trees.model import (
@@ -69,6 +68,8 @@ _FIRST_MODULE = re.compile(rb"(?s)\x80(?:[\x02\x03]c|[\x04\x05]\x95.{8}\x8c.)(\w
 _OLDEST_FORESTS, _NEWEST_FORESTS = (1, 3), (1, 10)
 """The versions whose private attributes `_read_forest` knows."""
 _AVERAGED = ("DecisionTree", "ExtraTree", "RandomForest", "ExtraTrees")
+_MAX_PART_FEATURES = 2**15
+"""The rows that verify a part are dense, also if it gets the sparse rows of a text vectorizer."""
 _THRESHOLD_CLASSIFIERS = ("FixedThresholdClassifier", "TunedThresholdClassifierCV")
 
 
@@ -189,7 +190,7 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
         raise ModelInvalidError(f"got the transformer {type(model).__name__}, expected a fitted estimator; {remedy}")
     if not hasattr(model, "predict") or not _is_fitted(model):
         raise ModelInvalidError(f"got {_type_name(model)}, expected a fitted estimator that takes a table of features")
-    parts = list(_walk(model, set()))
+    parts = list(walk_objects(model, set()))
     _check_trees(parts)
     last = _find_last_step(model)
     method = _choose_method(model, last)
@@ -218,14 +219,14 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
         return replace(estimator, bind_last_step=partial(_bind_last_step, estimator, booster, method))
     obstacles = (_explain_unsupported_trees(part) for part in parts if _is_tree_model(part))
     estimator = replace(estimator, kernel_obstacle=next(filter(None, obstacles), None))
-    return replace(estimator, nested_forests=_find_nested_forests(model, method, threads))
+    return replace(estimator, nested_forests=find_nested_forests(model, method, threads))
 
 
 def _describe_method(estimator: Estimator, call: EstimatorCall, threads: int, method: str) -> Estimator:
     if not hasattr(call.model, method):
         raise ModelInvalidError(f"`outputs`: {type(call.model).__name__} has no `{method}`; name one of its methods")
     call = replace(call, method=method)
-    nested_forests = _find_nested_forests(call.model, method, threads)
+    nested_forests = find_nested_forests(call.model, method, threads)
     return replace(estimator, predict=call, predict_frame=call, nested_forests=nested_forests, output_name=method)
 
 
@@ -249,8 +250,9 @@ def _expose_trees(
     return estimator
 
 
-def _find_nested_forests(model: Any, method: str, threads: int) -> NestedForests | None:
-    forests = list(filter(_is_random_forest, _walk(model, set())))
+def find_nested_forests(model: Any, method: str, threads: int) -> NestedForests | None:
+    """Return the tree models that a method of an estimator calls, which may be that estimator itself."""
+    forests = list(filter(_is_random_forest, walk_objects(model, set())))
     parts = []
     for inner_model, inner_method in list_replaceable_calls(model, method):
         part = _describe_part(inner_model, inner_method, threads)
@@ -258,20 +260,35 @@ def _find_nested_forests(model: Any, method: str, threads: int) -> NestedForests
             parts.append(part)
     if not forests and not parts:
         return None
-    return NestedForests(forests, parts)
+    return NestedForests(forests, parts, list(list_argmax_classifiers(model, method)))
 
 
 def _describe_part(model: Any, method: str, threads: int) -> NestedPart | None:
     """Describe an estimator within another, if its trees determine the result of the method."""
     booster = _try_wrap_booster(model, threads)
-    if booster is None and not _is_forest(model):
+    is_committee = _is_tree_committee(model)
+    if booster is None and not _is_forest(model) and not is_committee:
         return None
     tree_method = "predict_proba" if hasattr(model, "predict_proba") else "predict"
-    is_dense = 0 < getattr(model, "n_features_in_", 0) <= MAX_DENSE_FEATURES
+    is_dense = 0 < getattr(model, "n_features_in_", 0) <= _MAX_PART_FEATURES
     if method != tree_method or not is_dense:
         return None
-    estimator = _expose_trees(Estimator((), getattr(model, method), None), model, booster, method, identity)
+    estimator = Estimator((), getattr(model, method), None)
+    if is_committee:
+        estimator = _expose_forest(estimator, None, model, method, identity)
+        estimator = replace(estimator, read_forest=partial(_read_committee, model))
+    else:
+        estimator = _expose_trees(estimator, model, booster, method, identity)
     return None if estimator.read_forest is None else NestedPart(model, method, estimator)
+
+
+def _is_tree_committee(model: Any) -> bool:
+    """Return whether AdaBoost or bagging adds up single trees. An AdaBoostRegressor takes their median."""
+    kinds = ("AdaBoostClassifier", "BaggingClassifier", "BaggingRegressor")
+    if type(model).__name__ not in kinds or not is_from_library(model, "sklearn"):
+        return False
+    has_single_trees = all(hasattr(tree, "tree_") and _is_forest(tree) for tree in model.estimators_)
+    return has_single_trees and getattr(model, "algorithm", None) != "SAMME.R"
 
 
 def _is_random_forest(model: Any) -> bool:
@@ -523,23 +540,6 @@ def _expose_categorical_booster(
     return replace(estimator, predict=predict, transform=transform, read_forest=partial(_read_forest, last))
 
 
-def _walk(value: Any, seen: set[int]) -> Iterator[Any]:
-    """Yield an object and all objects within it, depth first."""
-    if id(value) in seen or isinstance(value, str | int | float | type):
-        return
-    seen.add(id(value))
-    if isinstance(value, np.ndarray):
-        children = list(value.flat) if value.dtype == object else []
-    elif isinstance(value, list | tuple | dict):
-        children = list(value.values() if isinstance(value, dict) else value)
-    else:
-        yield value
-        children = list(getattr(value, "__dict__", {}).values()) if hasattr(value, "get_params") else []
-        children += [value.estimator] if _type_name(value).endswith("._CalibratedClassifier") else []
-    for child in children:
-        yield from _walk(child, seen)
-
-
 def _read_release() -> tuple[int, ...]:
     import sklearn
 
@@ -609,6 +609,33 @@ def _read_forest(model: Any) -> Forest:
     if hasattr(model, "classes_"):
         return Forest(trees, base, softmax if len(base) > 1 else sigmoid, np.floor)
     return Forest(trees, base, np.exp if model.loss in ("poisson", "gamma") else identity, np.floor)
+
+
+def _read_committee(model: Any) -> Forest:
+    if hasattr(model, "estimator_weights_"):
+        return _read_adaboost(model)
+    scores = getattr(model, "n_classes_", 1)
+    trees = []
+    for member, features in zip(model.estimators_, model.estimators_features_, strict=True):
+        tree = read_tree(member.tree_, 1 / len(model.estimators_))
+        values = tree.value
+        if hasattr(member, "classes_"):  # its sample may have lacked some
+            values = np.zeros((len(tree.value), scores))
+            values[:, member.classes_] = tree.value
+        trees.append(replace(tree, feature=features[np.maximum(tree.feature, 0)], value=values))
+    return Forest(trees, np.zeros(scores), identity)
+
+
+def _read_adaboost(model: Any) -> Forest:
+    """Each tree adds its weight to the score of its class, and takes as much from the other classes together."""
+    others = model.n_classes_ - 1
+    weights = model.estimator_weights_ / model.estimator_weights_.sum()
+    trees = []
+    for member, weight in zip(model.estimators_, weights, strict=False):  # the training may have stopped early
+        tree = read_tree(member.tree_, 1)
+        is_chosen = member.classes_[tree.value.argmax(axis=1), np.newaxis] == model.classes_
+        trees.append(replace(tree, value=np.where(is_chosen, weight, -weight / others) / others))
+    return Forest(trees, np.zeros(model.n_classes_), softmax)
 
 
 def read_tree(tree: Any, weight: float, target: int = 0) -> Tree:

@@ -1,7 +1,8 @@
 """Runs the steps of scikit-learn pipelines in NumPy, without DataFrames and without the library's validation.
 
 `reader` turns a request's tensors into a `table.Table`, which stands for the DataFrame of the reference model.
-`compiler` replaces each step that has a kernel (`numeric`, `encoders`, `columns`) with a `step.CheckedStep`.
+`compiler` replaces each step that has a kernel (`numeric`, `encoders`, `texts`, `columns`) with a `step.CheckedStep`.
+The kernel of a numeric model is its own method without `validation`. `direct` serves estimators that have no member.
 
 - A step returns what the library's step returns: the same values, dtypes, column names and stored sparse entries.
 - A kernel never writes to its input, and raises an exception for any values that the library might treat differently.

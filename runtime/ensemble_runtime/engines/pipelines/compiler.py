@@ -10,6 +10,7 @@ from functools import cache, partial
 from typing import Any
 
 import numpy as np
+from scipy import sparse
 from sklearn.feature_selection import SelectorMixin
 
 from ensemble_runtime.backends.checks import summarize_error
@@ -19,7 +20,10 @@ from ensemble_runtime.engines.pipelines.columns import ColumnTransformer
 from ensemble_runtime.engines.pipelines.encoders import OneHotEncoder, ValueEncoder
 from ensemble_runtime.engines.pipelines.numeric import Imputer, Scaler, Selector
 from ensemble_runtime.engines.pipelines.step import CheckedStep, Step, copy_for_arrays
-from ensemble_runtime.engines.pipelines.table import Table, to_library, to_matrix
+from ensemble_runtime.engines.pipelines.table import Table, from_library, to_library, to_matrix
+from ensemble_runtime.engines.pipelines.texts import Vectorizer
+from ensemble_runtime.engines.pipelines.validation import skip_validation
+from ensemble_runtime.engines.trees.nested import CompiledLabels, CompiledMethod
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +36,8 @@ _KERNELS: dict[str, Callable[[Any], Step]] = {
     "OneHotEncoder": OneHotEncoder,
     "OrdinalEncoder": ValueEncoder,
     "TargetEncoder": ValueEncoder,
+    "CountVectorizer": Vectorizer,
+    "TfidfVectorizer": Vectorizer,
 }
 _CHILDREN = {
     "CalibratedClassifierCV": "calibrated_classifiers_",
@@ -55,7 +61,11 @@ _NUMERIC_MODULES = (
     "sklearn.cluster.",
     "sklearn.decomposition.",
     "sklearn.discriminant_analysis",
+    "sklearn.ensemble._bagging",
+    "sklearn.ensemble._gb",
+    "sklearn.ensemble._weight_boosting",
     "sklearn.impute._knn",
+    "sklearn.kernel_ridge",
     "sklearn.linear_model.",
     "sklearn.naive_bayes",
     "sklearn.neighbors.",
@@ -64,9 +74,13 @@ _NUMERIC_MODULES = (
     "sklearn.preprocessing._discretization",
     "sklearn.preprocessing._polynomial",
     "sklearn.svm.",
+    "sklearn.tree.",
 )
-"""Their estimators begin by converting a DataFrame to an array, which takes most of their time for a few rows."""
-_METHODS = ("decision_function", "predict", "predict_proba", "transform")
+"""Their estimators begin by validating their input as one matrix, which takes most of their time for a few rows."""
+_COMMITTEES = ("AdaBoostClassifier", "AdaBoostRegressor", "BaggingClassifier", "BaggingRegressor")
+"""They pass that matrix on to their `estimators_`."""
+_BOOLEANS_AND_NUMBERS = {np.dtypes.BoolDType, np.dtypes.Int64DType, np.dtypes.Float64DType}
+METHODS = ("decision_function", "predict", "predict_proba", "transform")
 
 
 class Compiler:
@@ -74,7 +88,7 @@ class Compiler:
 
     def __init__(self) -> None:
         self.has_kernels = False
-        """Whether any transformer has been replaced so far."""
+        """Whether any step has been replaced so far."""
         self._steps: dict[tuple[int, str], Step] = {}
         self._copies: dict[int, Any] = {}
 
@@ -93,8 +107,9 @@ class Compiler:
         if id(estimator) not in self._copies:
             replacement = copy(estimator)
             setattr(replacement, attribute, self._wrap(getattr(estimator, attribute)))
-            if hasattr(estimator, "__sklearn_tags__"):  # the library derives them from all steps for each batch
-                replacement.__sklearn_tags__ = cache(estimator.__sklearn_tags__)
+            if hasattr(estimator, "final_estimator_"):
+                replacement.final_estimator_ = self._wrap(estimator.final_estimator_)
+            skip_validation(replacement, estimator)
             self._copies[id(estimator)] = replacement
         return self._copies[id(estimator)]
 
@@ -106,6 +121,11 @@ class Compiler:
     def _compile(self, estimator: Any, method: str) -> Step:
         if estimator is None or isinstance(estimator, str):  # "passthrough"
             return identity
+        replaced = getattr(estimator, "__dict__", {}).get(method)
+        if isinstance(replaced, CompiledLabels):
+            return partial(_predict_labels, replaced, self.compile(estimator, "predict_proba"))
+        if isinstance(replaced, CompiledMethod):
+            return partial(_predict_trees, replaced)
         if _is_pipeline(estimator):
             transformers, last = split_pipeline(estimator)
             return partial(run_steps, [*map(self.compile, transformers), self.compile(last, method)])
@@ -124,12 +144,26 @@ class Compiler:
             return partial(run_steps, [convert, getattr(replacement, method)])
         if getattr(estimator, "copy", True) is False:  # other steps may depend on what it writes to its input
             return None
-        if method != "transform":
-            return _compile_array_call(estimator, method)
-        step = self._compile_transformer(estimator) or _compile_array_call(estimator, method)
+        step = self._compile_transformer(estimator) if method == "transform" else None
+        step = step or self._compile_matrix_call(estimator, method)
         if step is not None:
             self.has_kernels = True
         return step
+
+    def _compile_matrix_call(self, estimator: Any, method: str) -> Step | None:
+        """Run the library's own method on a matrix, without its validation."""
+        if not type(estimator).__module__.startswith(_NUMERIC_MODULES):
+            return None
+        if id(estimator) not in self._copies:
+            unnamed = self._copies[id(estimator)] = copy_for_arrays(estimator)
+            if type(estimator).__name__ in _COMMITTEES:
+                unnamed.estimators_ = self._wrap(estimator.estimators_)
+                unnamed.n_jobs = None  # the compiled steps cannot be sent to another process
+            if getattr(estimator, "_fit_method", None) in ("ball_tree", "kd_tree") and hasattr(estimator, "kneighbors"):
+                unnamed.kneighbors = partial(_find_neighbors, estimator)
+            skip_validation(unnamed, estimator)
+        kernel = partial(run_steps, [_to_numeric_input, getattr(self._copies[id(estimator)], method)])
+        return CheckedStep(type(estimator).__name__, kernel, getattr(estimator, method), calls_library=True)
 
     def _compile_transformer(self, transformer: Any) -> Step | None:
         kind = type(transformer).__name__
@@ -156,7 +190,7 @@ class _CompiledEstimator:
     def __init__(self, estimator: Any, compiler: Compiler) -> None:
         self._estimator = estimator
         self._read_tags = cache(lambda: estimator.__sklearn_tags__())
-        for name in _METHODS:
+        for name in METHODS:
             if hasattr(estimator, name):
                 method: Any = partial(run_steps, [compiler.compile(estimator, name), to_library])
                 method.__name__ = name  # scikit-learn selects the meaning of a result by it
@@ -196,8 +230,11 @@ def split_pipeline(estimator: Any) -> tuple[list[Any], Any]:
 
 
 def _is_unmodified(estimator: Any) -> bool:
-    """Return whether an object runs the library's code: it is of no subclass, and no method has been replaced."""
-    return is_from_library(estimator, "sklearn", "imblearn") and vars(estimator).keys().isdisjoint(_METHODS)
+    """Return whether an object runs the library's code: it is of no subclass, and only we have replaced methods."""
+    if not is_from_library(estimator, "sklearn", "imblearn"):
+        return False
+    replaced = [vars(estimator)[name] for name in METHODS if name in vars(estimator)]
+    return all(isinstance(method, CompiledLabels | CompiledMethod) for method in replaced)
 
 
 def _is_pipeline(estimator: Any) -> bool:
@@ -210,12 +247,31 @@ def _has_passthrough(estimator: Any) -> bool:
     return getattr(estimator, "passthrough", False) or "passthrough" in branches.values()
 
 
-def _compile_array_call(estimator: Any, method: str) -> Step | None:
-    """Pass an array to a numeric step that was fitted on a DataFrame."""
-    if not type(estimator).__module__.startswith(_NUMERIC_MODULES) or not hasattr(estimator, "feature_names_in_"):
-        return None
-    kernel = partial(run_steps, [to_matrix, getattr(copy_for_arrays(estimator), method)])
-    return CheckedStep(type(estimator).__name__, kernel, getattr(estimator, method), calls_library=True)
+def _to_numeric_input(features: Any) -> Any:
+    """Return the matrix that the library's validation would. It reads Booleans beside numbers as floats."""
+    if sparse.issparse(features):
+        return features
+    matrix = to_matrix(features)
+    is_mixed = matrix.dtype == object and isinstance(features, Table)
+    return matrix.astype(np.float64) if is_mixed and features.dtype_classes <= _BOOLEANS_AND_NUMBERS else matrix
+
+
+def _find_neighbors(estimator: Any, matrix: Any, return_distance: bool = True) -> Any:
+    """Query the library's search tree, which validates the matrix itself. joblib would take longer than the query."""
+    return estimator._tree.query(matrix, estimator.n_neighbors, return_distance)
+
+
+def _predict_labels(labels: CompiledLabels, predict_proba: Step, features: Any) -> Any:
+    selected = labels.select(predict_proba(features))
+    return labels.run_library(to_library(features)) if selected is None else selected
+
+
+def _predict_trees(method: CompiledMethod, features: Any) -> Any:
+    """Spare the trees a DataFrame of plain numbers."""
+    table = from_library(features)
+    is_plain = isinstance(table, Table) and table.dtype_classes <= _BOOLEANS_AND_NUMBERS and table.names == method.names
+    values = method.try_kernel(to_matrix(table).astype(np.float64)) if is_plain else None
+    return method(to_library(features)) if values is None else values
 
 
 def _compile_function(transformer: Any) -> Step | None:

@@ -49,7 +49,7 @@ def find_compiled_pipeline(model: Model) -> CompiledPipeline | None:
 
 
 class PipelineEngine(Engine[ModelTarget, Model]):
-    """Replaces the DataFrame and the preprocessing steps. The final estimator stays in its library or its engine."""
+    """Replaces the DataFrame, the preprocessing steps and the library's validation. Trees keep their own engine."""
 
     max_time_ratio = None  # it only omits work
 

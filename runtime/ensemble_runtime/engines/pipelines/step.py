@@ -70,7 +70,7 @@ class CheckedStep:
         return state.name_columns(result)
 
     def _find_state(self, features: Any, result: Any) -> _SchemaState | None:
-        schema = _describe_schema(features), _describe_schema(result)
+        schema = describe_schema(features), describe_schema(result)
         if schema not in self._schemas and len(self._schemas) < _MAX_SCHEMAS:
             self._schemas[schema] = _SchemaState()
         return self._schemas.get(schema)
@@ -79,23 +79,28 @@ class CheckedStep:
         state.checks_left -= 1
         if isinstance(expected, pandas.DataFrame) and expected.shape == result.shape:
             state.output_names = tuple(expected.columns)
-        if not _is_equal(to_library(state.name_columns(result)), expected, self._tolerance):
+        if not is_equal(to_library(state.name_columns(result)), expected, self._tolerance):
             state.has_mismatch = True
             logger.info("a %s runs in its library for some dtypes, because its kernel has another result", self._name)
 
 
-def _describe_schema(features: Any) -> Hashable:
+def describe_schema(features: Any) -> Hashable:
+    """Return the names or the width, and the dtypes. A list or a tuple must not be empty."""
     if isinstance(features, Table):
         return features.names, features.dtype_classes
+    if isinstance(features, list | tuple):
+        first = features[0]
+        return type(features), type(first), len(first) if isinstance(first, list | tuple | np.ndarray) else None
     return type(features), features.shape[1:], features.dtype
 
 
-def _is_equal(actual: Any, expected: Any, tolerance: float) -> bool:
+def is_equal(actual: Any, expected: Any, tolerance: float) -> bool:
+    """Return whether two arrays, DataFrames or sparse matrices have the same type, dtypes and values."""
     if type(actual) is not type(expected) or actual.shape != expected.shape:
         return False
     if isinstance(expected, pandas.DataFrame):
         has_same_dtypes = list(actual.dtypes) == list(expected.dtypes)
-        return has_same_dtypes and _is_equal(actual.to_numpy(), expected.to_numpy(), tolerance)
+        return has_same_dtypes and is_equal(actual.to_numpy(), expected.to_numpy(), tolerance)
     if actual.dtype != expected.dtype:
         return False
     if sparse.issparse(expected):
@@ -108,7 +113,7 @@ def _is_equal(actual: Any, expected: Any, tolerance: float) -> bool:
 def _has_equal_entries(actual: Any, expected: Any, tolerance: float) -> bool:
     has_same_rows = np.array_equal(actual.indptr, expected.indptr)
     has_same_columns = np.array_equal(actual.indices, expected.indices)
-    return has_same_rows and has_same_columns and _is_equal(actual.data, expected.data, tolerance)
+    return has_same_rows and has_same_columns and is_equal(actual.data, expected.data, tolerance)
 
 
 def has_frame_output(transformer: Any) -> bool:

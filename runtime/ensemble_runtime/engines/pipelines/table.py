@@ -153,11 +153,15 @@ def to_matrix(features: Any) -> Array:
     """Return dense features as an array of shape (rows, columns), which the caller must not write to.
 
     Raises:
-        UnsupportedBatchError: They are neither a `Table` nor such an array.
+        UnsupportedBatchError: They are neither a `Table`, such an array nor a list of rows of numbers, or are empty.
     """
     if isinstance(features, Table):
         return features.to_matrix()
-    if type(features) is not np.ndarray or features.ndim != 2:
+    if type(features) is list:
+        features = np.array(features)
+        if features.dtype.kind not in "if":  # the library's steps convert other lists differently
+            raise UnsupportedBatchError("a list has other values than numbers")
+    if type(features) is not np.ndarray or features.ndim != 2 or not len(features):
         raise UnsupportedBatchError("the features are not a dense matrix")
     return features
 

@@ -9,15 +9,19 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.backends.trees.composites import walk_objects
 from ensemble_runtime.backends.trees.lineage import is_from_library
-from ensemble_runtime.backends.trees.model import Forest, NestedPart, TabularModel
+from ensemble_runtime.backends.trees.model import Forest, NestedForests, NestedPart, TabularModel
 from ensemble_runtime.engines.base import Candidate, Engine, ModelTarget
 from ensemble_runtime.engines.trees.compiled import CompiledForest
 from ensemble_runtime.engines.trees.compiler import has_numba
@@ -27,6 +31,10 @@ logger = logging.getLogger(__name__)
 
 _BUILD_COPIES = 3
 """The peak memory of compiling a forest, in multiples of its pickle."""
+_MIN_MARGIN = 1e-4
+"""Between the two highest probabilities. It is ten times the rounding that the kernel is verified to."""
+_MAX_DENSE_VALUES = 2**22
+"""A larger sparse batch stays sparse, in the library."""
 
 
 class NestedForestEngine(Engine[ModelTarget, Model]):
@@ -45,37 +53,78 @@ class NestedForestEngine(Engine[ModelTarget, Model]):
         nested = target.model.estimator.nested_forests
         call = target.model.call
         assert nested is not None and call is not None
-        replacements = {id(forest): _with_plain_loop(forest) for forest in nested.forests}
-        for part in nested.parts:
-            compiled = _try_compiling(part, target)
-            if compiled is not None:
-                replacements[id(part.model)] = compiled
-        if not replacements:
+        replacer = ForestReplacer(f"member '{target.member.name}'", partial(target.require_memory, _BUILD_COPIES))
+        estimator = replacer.replace_forests(call.model, nested)
+        return None if estimator is None else target.model.with_frame_predictor(replace(call, model=estimator))
+
+
+class ForestReplacer:
+    """Builds the copies of one estimator. Those for its different methods share their compiled trees."""
+
+    def __init__(self, subject: str, require_memory: Callable[[], object] = bool, *, compiles: bool = True) -> None:
+        self._subject = subject
+        self._require_memory = require_memory
+        self._compiles = compiles and has_numba()
+        self._methods: dict[int, CompiledMethod | None] = {}
+
+    def replace_forests(self, model: Any, nested: NestedForests) -> Any | None:
+        """Return a copy of the estimator, or None if nothing in it is replaced. It shares all other parts."""
+        copies = {id(forest): _with_plain_loop(forest) for forest in nested.forests}
+        parts = nested.parts if self._compiles else ()
+        for part in parts:
+            if id(part.model) not in self._methods:
+                self._methods[id(part.model)] = self._try_compiling(part)
+            if self._methods[id(part.model)] is not None:
+                copies[id(part.model)] = copy.copy(part.model)
+                setattr(copies[id(part.model)], part.method, self._methods[id(part.model)])
+        if not copies:
             return None
-        estimator = copy.deepcopy(call.model, memo=replacements)
-        return target.model.with_frame_predictor(replace(call, model=estimator))
 
+        replaced = set(copies)
+        for inner in walk_objects(model, set(replaced)):
+            if replaced.isdisjoint(map(id, walk_objects(inner, set()))):
+                copies[id(inner)] = inner
+        estimator = copy.deepcopy(model, memo=copies)
+        for classifier in nested.classifiers:
+            replacement = copies.get(id(classifier), classifier)
+            if replacement is not classifier:
+                replacement.predict = CompiledLabels(classifier, replacement.predict_proba)
+        return estimator
 
-def _try_compiling(part: NestedPart, target: ModelTarget) -> Any | None:
-    """Return a copy of a part's model whose method runs the kernel."""
-    if not has_numba():
-        return None
-    try:
-        target.require_memory(_BUILD_COPIES)
-        forest = part.read_compilable_forest()
-        if forest is None:
+    def _try_compiling(self, part: NestedPart) -> CompiledMethod | None:
+        try:
+            self._require_memory()
+            forest = part.read_compilable_forest()
+            return None if forest is None else CompiledMethod(part, forest)
+        except Exception as error:  # the libraries may raise anything, and the other parts still gain
+            kind = type(part.model).__name__
+            logger.warning("%s: its %s is not compiled: %s", self._subject, kind, summarize_error(error))
             return None
-        method = _CompiledMethod(part, forest)
-    except Exception as error:  # the libraries may raise anything, and the other parts still gain
-        kind = type(part.model).__name__
-        logger.warning("member '%s': its %s is not compiled: %s", target.member.name, kind, summarize_error(error))
-        return None
-    replacement = copy.copy(part.model)
-    setattr(replacement, part.method, method)
-    return replacement
 
 
-class _CompiledMethod:
+class CompiledLabels:
+    """The `predict` of a classifier whose probabilities an engine rounds differently. The library decides near ties."""
+
+    def __init__(self, classifier: Any, predict_proba: Callable[[Any], Array]) -> None:
+        self.__name__ = "predict"
+        self.run_library = classifier.predict
+        self._predict_proba = predict_proba
+        self._classes = classifier.classes_
+
+    def __call__(self, features: Any) -> Any:
+        labels = self.select(self._predict_proba(features))
+        return self.run_library(features) if labels is None else labels
+
+    def select(self, probabilities: Array) -> Any | None:
+        """Return the most probable class of each row, or None if that is not certain for all."""
+        if np.shape(probabilities)[1:] != self._classes.shape:
+            return None
+        ordered = np.sort(probabilities)
+        is_certain = (ordered[:, -1] - ordered[:, -2]).min() > _MIN_MARGIN
+        return self._classes.take(probabilities.argmax(axis=1)) if is_certain else None
+
+
+class CompiledMethod:
     """The `predict` or `predict_proba` of a tree model, with the shape and the dtype of the library's result."""
 
     def __init__(self, part: NestedPart, forest: Forest) -> None:
@@ -88,12 +137,15 @@ class _CompiledMethod:
         self.__name__ = part.method  # scikit-learn selects the meaning of a result by it
         self._transform = part.estimator.transform
         self._run_library = getattr(part.model, part.method)
+        self.names = tuple(getattr(part.model, "feature_names_in_", ())) if _takes_plain_numbers(part.model) else ()
+        """The columns of a DataFrame of numbers that `try_kernel` takes as a matrix."""
         self._link = forest.link
         self._base = forest.base
         self._is_binary = len(getattr(part.model, "classes_", ())) == 2
 
         is_float64 = is_from_library(part.model, "lightgbm") or hasattr(part.model, "_predictors")
         nodes = Nodes(forest, part.model.n_features_in_, np.dtype(np.float64 if is_float64 else np.float32))
+        self._width = nodes.width
         self._compiled = CompiledForest(nodes)
         random = np.random.default_rng(0)
         cases = ThresholdCases(draw_threshold_rows(nodes, random), part.estimator.predict, random)
@@ -105,9 +157,14 @@ class _CompiledMethod:
         self._accepts_sparse_nan = is_from_library(part.model, "xgboost", "lightgbm")
 
     def __call__(self, features: Any) -> Any:
+        values = self.try_kernel(features)
+        return self._run_library(features) if values is None else values
+
+    def try_kernel(self, features: Any) -> Array | None:
+        """Return the method's result, or None if only the library may compute it."""
         matrix = self._encode(features)
         if matrix is None:
-            return self._run_library(features)
+            return None
         values = self._run_kernel(matrix).astype(self._dtype, copy=False)
         if values.shape[1] > 1:
             return values
@@ -117,16 +174,28 @@ class _CompiledMethod:
 
     def _encode(self, features: Any) -> Array | None:
         """Return the matrix that the trees read, or None for values that the library may reject."""
+        is_sparse = hasattr(features, "tocoo")
+        if is_sparse and math.prod(features.shape) > _MAX_DENSE_VALUES:
+            return None
         try:
             matrix = self._transform(features)
         except (TypeError, ValueError):
             return None
-        accepts_nan = self._accepts_sparse_nan if hasattr(features, "tocoo") else self._accepts_dense_nan
+        if matrix.shape[1:] != (self._width,) or not len(matrix):
+            return None
+        accepts_nan = self._accepts_sparse_nan if is_sparse else self._accepts_dense_nan
         is_unverified = np.isinf(matrix) if accepts_nan else ~np.isfinite(matrix)
         return None if is_unverified.any() else matrix
 
     def _run_kernel(self, matrix: Array) -> Array:
         return self._link(self._compiled.add_up(matrix) + self._base)
+
+
+def _takes_plain_numbers(model: Any) -> bool:
+    """Return whether a model reads no column as categories, which it would look up in its own way."""
+    if is_from_library(model, "lightgbm"):
+        return not model.booster_.pandas_categorical
+    return getattr(model, "is_categorical_", None) is None and not getattr(model, "enable_categorical", False)
 
 
 def _with_plain_loop(forest: Any) -> Any:

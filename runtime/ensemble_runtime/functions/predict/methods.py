@@ -112,6 +112,11 @@ def _provide_descriptor(owner: type, name: str) -> _RoutingDescriptor | None:
     return descriptor
 
 
+def is_routed(model: Any) -> bool:
+    """Return whether a call of some method of a model would now go to a handler."""
+    return any(isinstance(getattr(model, name, None), _BoundRoute) for name in ROUTED_METHODS)
+
+
 def get_own_attribute(value: Any) -> Any:
     """Return an attribute of a class or of a model as it was before `route_method`."""
     while isinstance(value, _RoutingDescriptor):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zipfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from itertools import chain
@@ -78,6 +78,8 @@ class PredictFunction(SavedRecordFunctions):
         """The latest result of `find_replaced_members`, with its argument."""
         self._latest_rows: dict[str, Array] = {}
         """For `split`: real rows of each input."""
+        self.before_call: Callable[[], bool] | None = None
+        """A worker's hook before each call of the function, until it returns False."""
 
     def _create_guard(self) -> BatchGuard:
         json_names = {spec.name for spec in self.context.items.outputs if spec.is_json}
@@ -245,15 +247,20 @@ class PredictFunction(SavedRecordFunctions):
 
     def _call_predict(self, argument: Any, params: Params, context: RunContext) -> Any:
         if not self.calls_members:
-            return self._call(_NAME, self._last_function, argument, params=params, is_first=True)
+            return self._call_function(argument, params)
         if self._recognizer is not None:
             self._recognizer.watch_classes()
         replaced = self.find_replaced_members(context.read_ensemble() or self.context.ensemble)
         try:
             with self._router.activate(RecordCalls(context.members, replaced)):
-                return self._call(_NAME, self._last_function, argument, params=params, is_first=True)
+                return self._call_function(argument, params)
         except ReplacedModelError as error:
             raise TransformError(str(error)) from None
+
+    def _call_function(self, argument: Any, params: Params) -> Any:
+        if self.before_call is not None and not self.before_call():
+            self.before_call = None
+        return self._call(_NAME, self._last_function, argument, params=params, is_first=True)
 
     def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
         """See `Transform.split`. `optimize` needs all rows before any output, so they are those of the own methods."""

@@ -19,6 +19,7 @@ from ensemble_runtime.devices.binding import hide_gpus, thread_count
 from ensemble_runtime.devices.resources import core_quota, trim_heap
 from ensemble_runtime.devices.threads import limit_program_threads, limit_threads
 from ensemble_runtime.functions.lifetime import Lifetime
+from ensemble_runtime.functions.predict.transform import PredictFunction
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.versions import LiveVersion
@@ -29,6 +30,7 @@ from ensemble_runtime.transforms.registry import load_chain
 from ensemble_runtime.util.logs import release_root_logger
 from ensemble_runtime.verification.rule import check_rule
 from ensemble_runtime.workers.prediction_process import create_instance
+from ensemble_runtime.workers.transform.direct_calls import DirectCalls
 from ensemble_runtime.workers.transform.gpu import bind_worker
 from ensemble_runtime.workers.transform.local_rule import LocalRule
 
@@ -97,6 +99,7 @@ def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program
     """
     version = program.version
     config = version.config
+    has_uncompiled_trees = _accelerate_direct_calls(program)
     if not config.in_place:
         return program
 
@@ -113,13 +116,26 @@ def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program
     names = _select_members(program)
     if program.is_provisional:
         for member in config.members:
-            if member.name not in names and has_engines(member):
+            if has_uncompiled_trees or (member.name not in names and has_engines(member)):
                 view.tuning_caches[cells[member.name]].mark_postponed()
     if not names:
         return program
     instance = create_instance(view, [cells[name] for name in names], config.devices[0], version.models, doorbells)
     trim_heap()  # the engines that were only tried
     return replace(program, models={name: instance.model(cells[name]) for name in names})
+
+
+def _accelerate_direct_calls(program: Program) -> bool:
+    """Route the estimators of `predict` that have no member. Return whether a provisional start has left trees out."""
+    function = find_predict_function(program.chain)
+    config = program.version.config
+    if not isinstance(function, PredictFunction) or all(map(_disables_engines, config.members)):
+        return False
+    postpones = program.is_provisional and bool(config.in_place)
+    calls = DirectCalls()
+    function.before_call = calls.begin_record
+    has_trees = calls.attach_estimators(compiles_trees=not postpones)
+    return has_trees and postpones
 
 
 def _check_rule(version: LiveVersion) -> None:
@@ -155,5 +171,8 @@ def _select_members(program: Program) -> list[str]:
 
 def has_engines(member: Member) -> bool:
     """Return whether a member may be faster in place than its model's own method."""
-    is_disabled = member.engines is not None and "*" in (member.engines.disable or ())
-    return member.model.format != ModelFormat.PYTHON and not is_disabled
+    return member.model.format != ModelFormat.PYTHON and not _disables_engines(member)
+
+
+def _disables_engines(member: Member) -> bool:
+    return member.engines is not None and "*" in (member.engines.disable or ())
