@@ -253,6 +253,10 @@ bench-analysis: $(DEV_READY) ## How often the default analysis passes a refit, a
 bench-shared-layers: $(DEV_READY) ## Folds with a frozen backbone or frozen lower layers, compared with OpenVINO behind mosec
 	$(BIN)/python -m benchmarks.workloads.shared_layers $(ARGS)
 
+bench-tabular-projects: $(DEV_READY) ## Twelve tabular projects after `ensemblectl save`, compared with their own code behind mosec (needs wrk)
+	$(BIN)/python -m benchmarks.workloads.tabular_projects $(ARGS)
+	$(BIN)/python -m benchmarks.workloads.tabular_unseen $(ARGS)
+
 bench-records: $(DEV_READY) ## JSON records for tree ensembles, compared with their libraries and ONNX Runtime behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.records $(ARGS)
 
