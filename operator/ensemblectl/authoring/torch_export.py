@@ -5,6 +5,7 @@ Both record only the branches that the example takes, so the caller must run the
 
 from __future__ import annotations
 
+import inspect
 import linecache
 import re
 import sys
@@ -67,7 +68,8 @@ class TorchExport:
         with record_frozen_lines() as lines, ExitStack() as stack:
             if check is not None:
                 stack.enter_context(self.module.register_forward_hook(lambda *_: check(lines)))
-            _call_exporter(self, path, dynamo=False, dynamic_axes=axes)
+            has_two_exporters = "dynamo" in inspect.signature(torch.onnx.export).parameters  # torch 2.2 only traces
+            _call_exporter(self, path, dynamic_axes=axes, **{"dynamo": False} if has_two_exporters else {})
 
     def export(self, path: Path, *, separates_weights: bool = False) -> Any:
         """Write the file with torch.export, and return the `ONNXProgram`, which has the guards that the file lacks.
