@@ -177,7 +177,8 @@ def test_project_that_prints_into_a_file_of_its_import_has_side_effects(tmp_path
     project.write_records("records.jsonl", RECORDS)
     assert "decisions.txt" in project.save(tmp_path / "saved", "--no-verify")
     assert read_spec(tmp_path / "saved/ensemble.yaml")["transforms"][0]["options"]["sideEffects"]
-    assert sorted((project.root / "decisions.txt").read_text().split()) == sorted([*CUSTOMERS, "c11"])  # it is repeated
+    decisions = (project.root / "decisions.txt").read_text().split()
+    assert (set(decisions), len(decisions)) == (CUSTOMERS, len(CUSTOMERS) + 1)  # one is repeated, to find state
 
 
 class Journal:

@@ -222,3 +222,18 @@ def test_saved_function_gets_a_plan_that_runs_in_place(tmp_path):
     spec = prepared.ensemble.spec
     problem = build_problem(spec, prepared.digests, prepared.devices, prepared.profiles)
     assert find_best_plans(problem)[0].is_in_place
+
+
+def test_plan_with_cells_adds_no_worker_to_a_function_with_state(tmp_path):
+    calls = []
+
+    def predict(record):
+        calls.append(record)
+        return len(calls)
+
+    settings = {"spec": {"objective": {"p99Ms": 5000}}}
+    manifest = save(tmp_path, {}, predict, [{"x": 0.5}, {"x": 1.5}], manifest=settings)
+    prepared = prepare_planning(manifest, (), quick=True)
+    config = local_runtime_config(prepared, find_best_plans(prepared.problem)[0], Listen())
+    assert not config.in_place
+    assert config.transform_worker_count == 1
