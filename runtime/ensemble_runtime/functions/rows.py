@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -34,11 +36,11 @@ class RowCodec:
         self._packs_rows = layout.packs_rows
         self._specs = {spec.name: spec for spec in specs}
         self._row_types = {}
-        """By function: the input, and the shape and the dtype of its rows, if the result is one array."""
+        """By function: the input and the dtype of its rows, if the result is one array or tensor."""
         for function in layout.functions:
             if _is_plain_array(function.arguments) and not layout.packs_rows:
                 spec = self._specs[function.arguments.tensors[0]]
-                self._row_types[function.name] = (spec.name, spec.shape, np.dtype(spec.numpy))
+                self._row_types[function.name] = (spec, np.dtype(spec.numpy))
         self._matrices = {}
         """By function: the leaf of a result that is one table, whose encoding checks all that its input needs."""
         for function in layout.functions:
@@ -46,11 +48,12 @@ class RowCodec:
                 self._matrices[function.name] = function.arguments.leaves[0]
         self._outputs = {member.member: member.output.allow_classes(classes) for member in layout.members}
         self._plain_outputs = {}
-        """By member: the tensor and the dtype of an output that is one array of numbers."""
+        """By member: the tensor and the dtype of an output that is one array of numbers, and whether it is torch's."""
         for member in layout.members:
             if _is_numeric_array(member.output) and not member.wraps_output:
                 (leaf,) = member.output.leaves
-                self._plain_outputs[member.member] = (format_member_output(leaf.tensor, member.member), leaf.dtype)
+                name = format_member_output(leaf.tensor, member.member)
+                self._plain_outputs[member.member] = (name, leaf.dtype, member.output.structure.restores == "torch")
 
     def _is_numeric_table(self, layout: Value) -> bool:
         if layout.structure.kind != "leaf" or self._packs_rows:
@@ -60,11 +63,12 @@ class RowCodec:
 
     def encode_arguments(self, function: FunctionLayout, arguments: Any) -> Tensors:
         """Return the rows for some arguments. They are a copy, because the code may reuse or modify its arrays."""
-        if type(arguments) is np.ndarray and arguments.ndim > 0 and function.name in self._row_types:
-            name, shape, dtype = self._row_types[function.name]
-            is_convertible = arguments.dtype == dtype or (dtype.kind == "f" and arguments.dtype.kind in "biuf")
-            if is_convertible and arguments.shape[1:] == shape:
-                return {name: arguments.astype(dtype, order="C")}
+        values = _view_as_array(arguments) if function.name in self._row_types else None
+        if values is not None and values.ndim > 0:
+            spec, dtype = self._row_types[function.name]
+            is_convertible = values.dtype == dtype or (dtype.kind == "f" and values.dtype.kind in "biuf")
+            if is_convertible and _is_allowed_shape(values.shape[1:], spec):
+                return {spec.name: values.astype(dtype, order="C")}
         try:
             if function.name in self._matrices and find_form(arguments) is self._matrices[function.name].form:
                 return encode_leaves(function.arguments, [arguments])
@@ -100,11 +104,44 @@ class RowCodec:
     def decode_output(self, member: MemberLayout, outputs: Tensors, count: int | None = None) -> Any:
         """Return a copy of a member's output for the first `count` rows, or for all."""
         if member.member in self._plain_outputs:
-            name, dtype = self._plain_outputs[member.member]
-            return outputs[name][:count].astype(dtype)
+            name, dtype, is_torch = self._plain_outputs[member.member]
+            values = outputs[name][:count].astype(dtype)
+            return _import_torch().from_numpy(values) if is_torch else values
         layout = self._outputs[member.member]
         tensors = {name: outputs[format_member_output(name, member.member)][:count] for name in layout.tensors}
         return decode_value(layout, take_row(tensors, 0) if member.wraps_output else tensors)
+
+
+def _view_as_array(value: Any) -> Array | None:
+    """Return a NumPy array itself, the memory of an ordinary tensor, or else None."""
+    if type(value) is np.ndarray:
+        return value
+    if type(value) is not getattr(sys.modules.get("torch"), "Tensor", None):
+        return None
+    try:
+        values: Array = value.numpy(force=True)
+    except (TypeError, RuntimeError):  # NumPy has no such dtype or layout
+        return None
+    return values
+
+
+def _is_allowed_shape(shape: tuple[int, ...], spec: ItemSpec) -> bool:
+    if shape == spec.shape:
+        return True
+    if spec.text or len(shape) != len(spec.shape):
+        return False
+    for size, declared in zip(shape, spec.shape, strict=True):
+        is_allowed = 1 <= size <= spec.max_length if declared == -1 else size == declared
+        if not is_allowed:
+            return False
+    return True
+
+
+@cache
+def _import_torch() -> Any:
+    import torch
+
+    return torch
 
 
 def _is_plain_array(layout: Value) -> bool:
@@ -115,7 +152,7 @@ def _is_plain_array(layout: Value) -> bool:
 
 
 def _is_numeric_array(layout: Value) -> bool:
-    if not _is_plain_array(layout) or layout.structure.restores is not None:
+    if not _is_plain_array(layout) or layout.structure.restores == "builtin":
         return False
     (leaf,) = layout.leaves
     return leaf.form is Form.ARRAY and np.dtype(leaf.dtype).kind in "biuf"
