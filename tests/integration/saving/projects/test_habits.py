@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-from support.projects import Project
+from support.projects import Project, write_scaled_project
 from support.saving import allow_rounding, post_record, predict_concurrently, serve, wait_for_engines
 from support.testbed.processes import wait_for
 
@@ -144,3 +144,11 @@ def test_function_that_traces_its_model_gets_no_constant_into_the_trace(tmp_path
     with serve(tmp_path / "saved/ensemble.yaml") as (url, _):
         wait_for_engines(url)
         assert predict_concurrently(url, records) == allow_rounding(project.predict(records))
+
+
+def test_member_none_observes_no_model_and_warns_of_nothing(tmp_path):
+    project = write_scaled_project(tmp_path / "project", slope=2)
+    report = project.save(tmp_path / "saved", "--member", "none", "--no-verify")
+    assert "--member is none" in report
+    assert "folds" not in report
+    assert "maxLength" not in report
