@@ -11,8 +11,11 @@ import torch
 from catboost import CatBoostRegressor
 from lightgbm import LGBMRegressor
 from scipy.sparse import csr_matrix
+from sklearn.base import clone
 from sklearn.compose import make_column_transformer
 from sklearn.ensemble import (
+    AdaBoostRegressor,
+    BaggingRegressor,
     GradientBoostingRegressor,
     HistGradientBoostingRegressor,
     RandomForestRegressor,
@@ -20,8 +23,10 @@ from sklearn.ensemble import (
 )
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import Ridge
+from sklearn.neural_network import MLPRegressor
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
+from sklearn.svm import SVR
 from torch import nn
 from xgboost import XGBRegressor
 
@@ -31,6 +36,7 @@ from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.engines.fusion.group import FusionGroup
 from ensemble_runtime.engines.guard import EngineGuard, GuardedModel
+from ensemble_runtime.engines.pipelines.direct import compile_methods
 from ensemble_runtime.engines.registry import ENGINES, load_engine
 from ensemble_runtime.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.functions.domains import declare_domains
@@ -150,6 +156,10 @@ def make_models():
         "sparse-forest": (RandomForestRegressor(**forest), Draw.to_sparse),
         "boosting": (GradientBoostingRegressor(**forest), Draw.to_array),
         "histograms": (HistGradientBoostingRegressor(max_iter=12), Draw.to_categories),
+        "adaboost": (AdaBoostRegressor(n_estimators=12, random_state=0), Draw.to_array),
+        "bagging": (BaggingRegressor(n_estimators=12, max_features=3, random_state=0), Draw.to_array),
+        "svm": (make_pipeline(StandardScaler(), SVR()), Draw.to_array),
+        "perceptron": (MLPRegressor(hidden_layer_sizes=4, max_iter=5, random_state=0), Draw.to_array),
         "vote": (make_pipeline(StandardScaler(), vote), Draw.to_array),
         "encoded": (make_pipeline(encoder, RandomForestRegressor(**forest)), Draw.to_objects),
         "xgboost": (XGBRegressor(enable_categorical=True, n_jobs=1, **forest), Draw.to_categories),
@@ -325,9 +335,26 @@ def test_engines_of_a_torch_file_have_the_outcome_of_torch(scripted):
     assert_engines_equal_reference(*scripted, Draw.to_signal)
 
 
-@pytest.mark.parametrize("name", ["forest", "monotonic", "boosting", "vote", "catboost"])
+@pytest.mark.parametrize("name", ["forest", "monotonic", "boosting", "adaboost", "bagging", "vote", "catboost"])
 def test_engines_of_a_tabular_file_have_the_outcome_of_its_library(saved, name):
     assert_engines_equal_reference(saved.targets[name], saved.engines[name], Draw.to_array)
+
+
+@pytest.mark.parametrize(
+    "name", ["sparse-forest", "monotonic", "adaboost", "bagging", "svm", "perceptron", "vote", "encoded"]
+)
+def test_steps_of_an_estimator_without_a_member_raise_or_have_its_result(name):
+    """A worker runs the own method whenever the steps raise."""
+    estimator, make_argument = MODELS[name]
+    estimator = fit(clone(estimator), make_argument)
+    methods, _ = compile_methods(estimator, compiles_trees=True)
+    served = 0
+    for draw in filter(lambda draw: draw.colors, draw_calls()):
+        actual = find_outcome(methods["predict"], make_argument(draw))
+        if not isinstance(actual, type):
+            assert_same_outcome(actual, find_outcome(estimator.predict, make_argument(draw)), draw)
+            served += 1
+    assert served > 0
 
 
 def test_every_cpu_engine_is_tested(saved, scripted):
