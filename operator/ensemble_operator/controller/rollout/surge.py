@@ -3,7 +3,7 @@
 Such a pod may be planned on the cores of its predecessor, but it needs no particular ones. It is created at once,
 because a Pending pod is what makes a node autoscaler add a node. Its predecessor is in its way only if it stays
 Pending, or if a quota rejects it. The strategy then stops the predecessor within `maxUnavailable`, and the Pending pod
-keeps its place in the queues.
+keeps its place in the queues. A pod that is pinned to free devices is treated alike while a queue or a quota holds it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _PATIENCE_SECONDS = 300.0
 
 @dataclass(slots=True)
 class Surges:
-    """The state of the unpinned pods that have a predecessor."""
+    """The state of the new pods that have a predecessor."""
 
     pod_sets: list[DesiredPodSet] = field(default_factory=list)
     """All desired pods, each with the devices that other pods must release for it."""
@@ -48,7 +48,7 @@ def allows_gap(spec: EnsembleSpec) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Successor:
-    """An unpinned pod that replaces a scheduled one."""
+    """A pod that replaces a scheduled one."""
 
     pod_set: DesiredPodSet
     predecessor: RunningPod
@@ -57,6 +57,7 @@ class _Successor:
     is_rejected: bool
     fits_a_node: bool
     """Whether the allocator has booked it on an existing node."""
+    is_pinned: bool
 
     @property
     def is_held(self) -> bool:
@@ -69,6 +70,12 @@ class _Successor:
     def fits_in_place(self) -> bool:
         """Whether it is planned on the cores of its predecessor."""
         return not self.predecessor.devices.isdisjoint(self.pod_set.devices)
+
+    @property
+    def waits_only_for_quota(self) -> bool:
+        """Whether a queue or a quota holds it, and its predecessor serves on other devices."""
+        lacks_quota = self.is_rejected if self.pod is None else is_gated(self.pod)
+        return lacks_quota and self.predecessor.ready and not self.fits_in_place
 
     def needs_place(self, spec: EnsembleSpec) -> bool:
         """Return whether its predecessor should stop, once the wait is over."""
@@ -91,7 +98,7 @@ def resolve_surges(
     placement: PlacementDecision,
     now: datetime,
 ) -> Surges:
-    """Decide for each unpinned pod whether its predecessor is in its way."""
+    """Decide for each new pod whether its predecessor is in its way."""
     patience = min(_PATIENCE_SECONDS, spec.rollout.progress_timeout_seconds / 3)
     surges = Surges()
     for pod_set in wanted:
@@ -103,11 +110,11 @@ def resolve_surges(
         surges.lacks_capacity |= successor.is_held
         seconds_left = 0.0 if successor.pod is None else patience - successor.pod.compute_age(now)
         is_waiting = successor.is_held and successor.predecessor.ready and seconds_left > 0
-        devices: frozenset[Slot] = frozenset()
+        devices: frozenset[Slot] = pod_set.devices if successor.is_pinned else frozenset()
         if is_waiting:
             surges.waiting[name] = seconds_left
         elif successor.needs_place(spec):
-            devices = successor.predecessor.devices
+            devices |= successor.predecessor.devices
         elif successor.is_rejected:
             surges.rejected.add(name)
         surges.pod_sets.append(replace(pod_set, devices=devices))
@@ -117,10 +124,8 @@ def resolve_surges(
 def _find_successor(
     pod_set: DesiredPodSet, running: Sequence[RunningPod], pods: Mapping[str, ManagedPod], placement: PlacementDecision
 ) -> _Successor | None:
-    """Return None if the set is pinned or replaces no pod. Of several predecessors, a ready one counts."""
+    """Return None if the set replaces no pod, or only its pinned devices count. A ready predecessor is preferred."""
     devices = placement.plans[pod_set.replica].devices
-    if not is_unpinned(devices):
-        return None
     predecessors = []
     for other in running:
         is_live = other.placed and not other.deleting and not other.ended
@@ -129,10 +134,12 @@ def _find_successor(
     if not predecessors:
         return None
     pod = pods.get(pod_set.pods[0])
-    return _Successor(
+    successor = _Successor(
         pod_set=pod_set,
         predecessor=max(predecessors, key=lambda other: (other.ready, other.name)),
         pod=pod,
         is_rejected=pod is None and placement.is_surge_rejected,
         fits_a_node=not is_unscheduled(devices),
+        is_pinned=not is_unpinned(devices),
     )
+    return None if successor.is_pinned and not successor.waits_only_for_quota else successor
