@@ -17,6 +17,7 @@ from ensemble_operator.controller.scheduler.placement import restrict_to_gpus, w
 from ensemble_operator.controller.scheduler.quota import refund_pod_quota
 from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement
 from ensemble_operator.controller.scheduler.shortfall import explain_shortfall
+from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.unpinned import is_unpinned, is_unscheduled
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
@@ -172,11 +173,17 @@ class ReplicaPlacer:
         before = request.holdings.replicas.get(index)
         if before is not None and keeps_pods and not is_unscheduled(before.devices):
             state.stranded[index] = before
-            self._snapshot.claim(request, held.devices)
+            self._snapshot.claim(request, _list_devices_to_keep(request, held))
         if isinstance(error, SlowDevicesError):
             state.declined_rate = error.rate
         elif state.nomination is None:
             self._victims.reserve(state)
+
+
+def _list_devices_to_keep(request: DeviceRequest, held: Replica) -> tuple[Device, ...]:
+    """Return what a stranded replica keeps. The cores of an unpinned pod that is gone would only use up its quota."""
+    has_pod = any((device.node, device.name) in request.holdings.pod_slots for device in held.devices)
+    return () if is_unpinned(held.devices) and not has_pod else tuple(held.devices)
 
 
 def _is_pinned_in_vain(request: DeviceRequest, index: int, held: Replica) -> bool:
