@@ -175,6 +175,12 @@ ports:
   liveness: 8080
   # Port of the operator's /metrics endpoint.
   metrics: 8081
+  # Port of the eviction webhook. The firewall of a private GKE cluster lets the API server reach only 443 and 10250.
+  webhook: 10250
+
+evictionWebhook:
+  # Hold the eviction of a serving pod until its replacement is ready. It needs the scope Cluster.
+  enabled: true
 
 crds:
   # Install and upgrade the CustomResourceDefinitions with the chart.

@@ -45,7 +45,7 @@ def started(kwok: Kwok, installer: Helm, release_namespace: str, values: Mapping
     env = deployment["spec"]["template"]["spec"]["containers"][0]["env"]
     settings = {e["name"].removeprefix("ENSEMBLES_").lower(): e["value"] for e in env}
     token = kwok.plane.service_account(release_namespace, ACCOUNT)
-    return Operator(kwok.plane, token=token, **settings | {"liveness_port": 0, "metrics_port": 0})
+    return Operator(kwok.plane, token=token, **settings | {"liveness_port": 0, "metrics_port": 0, "webhook_port": 0})
 
 
 def uids(kwok: Kwok, objects: list[Object]) -> dict[str, str]:

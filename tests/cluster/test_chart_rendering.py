@@ -92,7 +92,7 @@ def test_environment_matches_operator_settings(helm: Helm, values: dict[str, Any
         defaults = Settings(runtime_image_onnx="x", runtime_image_full="x").model_dump()
         differing = {name for name, value in settings.model_dump().items() if value != defaults[name]}
         images = {"runtime_image_onnx", "runtime_image_full", "runtime_image_cuda12"}
-        assert differing == {*images, "static_namespace", "installation"}
+        assert differing == {*images, "static_namespace", "installation", "eviction_webhook"}
 
 
 def read_settings(helm: Helm, values: dict[str, Any]) -> Settings:
@@ -237,7 +237,19 @@ def test_watched_namespaces_are_the_only_writable_ones(helm: Helm) -> None:
         for rule in roles[binding["metadata"].get("namespace"), binding["roleRef"]["name"]]
         if set(rule["verbs"]) - {"list", "watch"} and rule["resources"] != ["leases"]
     }
-    assert writable == {("a",), ("123",), ("ensembles", "ens-ensembles-inventory-learnt")}
+    webhook = {(None, "ens-ensembles-evictions"), ("ensembles",)}  # its certificate, and the leader's label
+    assert writable == {("a",), ("123",), ("ensembles", "ens-ensembles-inventory-learnt"), *webhook}
+    assert roles["ensembles", "ens-ensembles-leader"] == [
+        {"apiGroups": [""], "resources": ["pods"], "verbs": ["patch"]}
+    ]
+    (configuration,) = of_kind(objects, "ValidatingWebhookConfiguration")
+    (selector,) = configuration["webhooks"][0]["namespaceSelector"]["matchExpressions"]
+    assert (selector["operator"], selector["values"]) == ("In", ["a", "123", "ensembles"])
+
+
+def test_disabled_eviction_webhook_has_no_objects_and_no_permissions(helm: Helm) -> None:
+    text = yaml.safe_dump(helm.template({"evictionWebhook": {"enabled": False}, "watchNamespaces": ["a"]}))
+    assert "-evictions" not in text and "-leader" not in text
 
 
 def test_standby_replica_can_be_drained_and_updated_in_turn(helm: Helm) -> None:

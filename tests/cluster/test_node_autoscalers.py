@@ -1,4 +1,4 @@
-"""CPU replicas under a node autoscaler, with the real API server, kube-scheduler and disruption controller.
+"""CPU replicas under a node autoscaler, with the real API server, kube-scheduler and the eviction webhook.
 
 `support.testbed.scale_down` names the sources of the stand-ins' rules.
 """
@@ -13,10 +13,11 @@ from typing import Any
 import pytest
 
 from support.testbed.autoscaler import Autoscaler, Group
-from support.testbed.client import ApiError, Manifest
+from support.testbed.evictions import evict, run_operator_with_webhook
+from support.testbed.helm import Helm
 from support.testbed.history import Recording, count_fewest_endpoints, get_ready_endpoints
 from support.testbed.kwok import Kwok, gpu_node, node
-from support.testbed.operating import Space, ensemble
+from support.testbed.operating import Operator, Space, ensemble
 from support.testbed.processes import wait_for
 from support.testbed.scale_down import CLUSTER_AUTOSCALER, KARPENTER, ScaleDownRules
 
@@ -39,18 +40,6 @@ def wait_until_served(space: Space, name: str = "e", replicas: int = 1) -> set[s
     space.wait(name, "UpToDate")
     wait_for(lambda: len(get_ready_endpoints(space, name) & space.list_pod_uids(name)) == replicas, "all endpoints")
     return {pod["spec"]["nodeName"] for pod in space.pods(name)}
-
-
-def evict(space: Space, pod: Manifest, **options: str) -> bool:
-    """Return whether the API server accepts the eviction of a pod."""
-    name = pod["metadata"]["name"]
-    body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
-    try:
-        space.plane.admin.request("POST", f"/api/v1/namespaces/{space.namespace}/pods/{name}/eviction", body, **options)
-    except ApiError as error:
-        assert error.code in (404, 429), error
-        return error.code == 404
-    return True
 
 
 def remove_one_node(space: Space, kwok: Kwok, names: list[str], rules: ScaleDownRules) -> None:
@@ -85,6 +74,12 @@ def fill_nodes(space: Space, names: list[str]) -> Iterator[None]:
     yield
     for name in names:
         space.plane.kubectl("delete", "pod", name, namespace=space.namespace)
+
+
+@pytest.fixture(scope="module")
+def operator(kwok: Kwok, nodes: list[str], helm: Helm) -> Iterator[Operator]:
+    with run_operator_with_webhook(kwok.plane, helm) as running:
+        yield running
 
 
 @pytest.fixture
@@ -146,15 +141,12 @@ def test_autoscaler_empties_an_underused_node(
         with fill_nodes(space, added_nodes[:-1]):
             apply_ensemble(space, name, labels)
             assert wait_until_served(space, name) == {f"underused-{name}"}
-    if rules is CLUSTER_AUTOSCALER:
-        wait_for(lambda: not any(evict(space, pod, dryRun="All") for pod in space.pods()), "both budgets")
     recording = Recording(space, "endpointslices")
 
     remove_one_node(space, kwok, added_nodes, rules)
 
     assert wait_until_served(space, "a") == wait_until_served(space, "b") == set(added_nodes)
-    if rules is CLUSTER_AUTOSCALER:  # Karpenter evicts at once, as it does for a Deployment of one replica
-        assert count_fewest_endpoints(recording, "a", "b") == [1, 1]
+    assert count_fewest_endpoints(recording, "a", "b") == [1, 1]
 
 
 def test_cpu_replica_prefers_a_small_node_to_an_idle_one_with_gpus(

@@ -10,7 +10,16 @@ from typing import Any
 import pytest
 
 from ensemble_operator.manifests.labels import IN_SERVICE
-from support.testbed.client import ApiError, Manifest
+from support.testbed.client import ApiError, Client, Manifest
+from support.testbed.evictions import (
+    OPERATOR_POD,
+    RELEASE_NAMESPACE,
+    WEBHOOK,
+    evict,
+    restart_with_webhook,
+    run_operator_with_webhook,
+)
+from support.testbed.helm import Helm
 from support.testbed.history import Recording, get_ready_endpoints, list_ready_endpoints
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import Operator, Space, ensemble, is_ready
@@ -24,6 +33,12 @@ WRONG = {"imagePullSecrets": ["wrong"]}
 """A placement whose pods never start."""
 REVISION = "ensembles.dev/revision"
 DRAIN = ("drain", "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=40s")
+
+
+@pytest.fixture(scope="module")
+def operator(kwok: Kwok, nodes: list[str], helm: Helm) -> Iterator[Operator]:
+    with run_operator_with_webhook(kwok.plane, helm) as running:
+        yield running
 
 
 @pytest.fixture
@@ -90,17 +105,6 @@ def pod_path(pod: Manifest) -> str:
     return f"/api/v1/namespaces/{pod['metadata']['namespace']}/pods/{pod['metadata']['name']}"
 
 
-def can_evict(space: Space, pod: Manifest) -> bool:
-    """Return whether a dry run of the pod's eviction succeeds."""
-    body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod["metadata"]["name"]}}
-    try:
-        space.plane.admin.request("POST", f"{pod_path(pod)}/eviction", body, dryRun="All")
-    except ApiError as error:
-        assert error.code == 429, error
-        return False
-    return True
-
-
 def wait_for_move(space: Space, pod: Manifest) -> None:
     """Wait until the only replica is ready on another node."""
 
@@ -163,7 +167,6 @@ def test_api_server_rejects_impossible_limits(space: Space, rollout: dict[str, A
 def test_drain_replaces_the_only_replica_first(space: Space, use_nodes: Any) -> None:
     use_nodes(2)
     (pod,) = serve(space)
-    wait_for(lambda: not can_evict(space, pod), "a budget that waits for a replacement")
     with recorded(space) as history:
         space.plane.kubectl(*DRAIN, pod["spec"]["nodeName"])
         wait_for_move(space, pod)
@@ -182,12 +185,12 @@ def test_drain_replaces_the_only_replica_first(space: Space, use_nodes: Any) -> 
     ],
 )
 def test_removal_taint_moves_the_replica_without_a_gap(space: Space, kwok: Kwok, taint: str, strategy: str) -> None:
-    evictable = {"annotations": {"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"}}
-    (pod,) = serve(space, rollout={"strategy": strategy}, placement=evictable)
-    assert can_evict(space, pod), "an autoscaler would not choose the node otherwise"
+    (pod,) = serve(space, rollout={"strategy": strategy})
+    assert evict(space, pod, dryRun="All"), "an autoscaler would not choose the node otherwise"
     try:
         with recorded(space) as history:
             kwok.taint(pod["spec"]["nodeName"], {"key": taint, "effect": "NoSchedule"})
+            wait_for(lambda: evict(space, pod), "the eviction")
             wait_for_move(space, pod)
     finally:
         kwok.taint(pod["spec"]["nodeName"])
@@ -197,35 +200,78 @@ def test_removal_taint_moves_the_replica_without_a_gap(space: Space, kwok: Kwok,
 def test_eviction_is_held_only_until_the_replacement_fails(space: Space, kwok: Kwok, use_nodes: Any) -> None:
     use_nodes(3)
     pod, _ = serve(space, 2)
-    wait_for(lambda: can_evict(space, pod), "the usual budget")
+    wait_for(lambda: evict(space, pod, dryRun="All"), "the usual budget")
     account = f"/api/v1/namespaces/{space.namespace}/serviceaccounts/default"
     space.plane.admin.merge(account, {"imagePullSecrets": [{"name": "wrong"}]})  # new pods inherit it
 
     kwok.cordon(pod["spec"]["nodeName"])
-    wait_for(lambda: len(space.pods("e")) == 3 and not can_evict(space, pod), "a held eviction")
+    assert not evict(space, pod)
+    wait_for(lambda: len(space.pods("e")) == 3, "a replacement")
+    assert not evict(space, pod)
     space.apply("e", **ONE, replicas=2, rollout={"progressTimeoutSeconds": 5})  # earlier, the test could miss the hold
-    wait_for(lambda: can_evict(space, pod), "the eviction is allowed again")
-    assert uids([pod]) < uids(space.pods("e"))
+    wait_for(lambda: evict(space, pod), "the eviction is allowed again")
 
 
-@pytest.mark.parametrize("name", ["e", pytest.param("mine", marks=pytest.mark.slow)])
-def test_users_own_budget_replaces_the_held_one(space: Space, operator: Operator, name: str) -> None:
-    spec = {"minAvailable": 0, "selector": {"matchLabels": {"ensembles.dev/ensemble": "e"}}}
-    metadata = {"name": name, "namespace": space.namespace}
-    space.plane.admin.create(
-        {"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata, "spec": spec}
-    )
+def test_eviction_without_a_cordon_moves_the_replica(space: Space, operator: Operator) -> None:
     (pod,) = serve(space)
+    space.plane.kubectl(*DRAIN, pod["spec"]["nodeName"], "--dry-run=server")
     operator.idle()
-    assert not space.made("e")["poddisruptionbudgets"] and space.condition("e", "Degraded")[0] == "False"
-    wait_for(lambda: can_evict(space, pod), "the user's budget decides")
+    assert uids(space.pods("e")) == uids([pod]), "a dry run has no side effects"
+
+    with recorded(space) as history:
+        assert not evict(space, pod)
+        wait_for_move(space, pod)
+    assert min(map(len, history.serving)) == 1
+
+
+def test_operator_leaves_a_drained_node_after_the_replica(space: Space, operator: Operator, use_nodes: Any) -> None:
+    use_nodes(2)
+    (pod,) = serve(space)
+    own = {"metadata": {"namespace": RELEASE_NAMESPACE, "name": OPERATOR_POD}}
+    binding = {"apiVersion": "v1", "kind": "Binding", **own, "target": {"name": pod["spec"]["nodeName"]}}
+    space.plane.admin.request("POST", f"{pod_path(own)}/binding", binding)
+    restart_with_webhook(operator)
+    account = f"/api/v1/namespaces/{space.namespace}/serviceaccounts/default"
+    space.plane.admin.merge(account, {"imagePullSecrets": [{"name": "wrong"}]})
+
+    assert not evict(space, own), "the requests for the other pods may be on their way"
+    assert not evict(space, pod)
+    operator.idle(4)
+    assert not evict(space, own)
+
+    space.clear()
+    wait_for(lambda: evict(space, own), "the operator's eviction")
+
+
+def test_stopped_operator_blocks_no_eviction(space: Space, operator: Operator) -> None:
+    (pod,) = serve(space)
+    account = f"/api/v1/namespaces/{space.namespace}/serviceaccounts/default"
+    space.plane.admin.merge(account, {"imagePullSecrets": [{"name": "wrong"}]})
+    assert not evict(space, pod)
+    wait_for(lambda: len(space.pods("e")) == 2, "a replacement")
+
+    operator.program.kill()
+    try:
+        assert evict(space, pod)
+    finally:
+        restart_with_webhook(operator)
+
+
+def test_operator_cannot_widen_its_webhook(space: Space) -> None:
+    plane = space.plane
+    as_operator = Client(plane.url, plane.ca, plane.service_account(RELEASE_NAMESPACE, "ens-ensembles"))
+    path = f"/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/{WEBHOOK}"
+    webhooks = plane.admin.get(path)["webhooks"]
+    webhooks[0]["rules"][0]["resources"].append("configmaps")
+
+    with pytest.raises(ApiError, match="may not change the rules"):
+        as_operator.merge(path, {"webhooks": webhooks})
 
 
 def test_invalid_spec_does_not_block_a_drain(space: Space, use_nodes: Any) -> None:
     """The replacement has the last good version."""
     use_nodes(2)
     (pod,) = serve(space)
-    wait_for(lambda: not can_evict(space, pod), "a budget that waits for a replacement")
     space.apply("e", **ONE, combination={"rule": "NoSuchPlugin"})
     space.wait("e", "Accepted", "False")
 

@@ -196,8 +196,7 @@ def test_scaling_adds_replicas_and_keeps_existing_ones(space: Space, operator: O
     space.plane.kubectl("scale", "ie/digits", "--replicas=1", namespace=space.namespace)
     wait_for(lambda: names(space.items("pods", "digits")) == first, "the first copy alone")
     operator.idle()
-    (budget,) = space.items("poddisruptionbudgets", "digits", "/apis/policy/v1")
-    assert "ensembles.dev/awaits-replacement" in budget["metadata"]["labels"]
+    assert not space.made("digits")["poddisruptionbudgets"]
 
 
 def test_invalid_spec_is_reported_and_pods_keep_serving(space: Space, operator: Operator) -> None:

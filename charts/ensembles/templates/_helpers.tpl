@@ -64,6 +64,15 @@ imagePullSecrets:
 {{- hasKey .Values "replicaCount" | ternary .Values.replicaCount 1 -}}
 {{- end -}}
 
+{{/* "true" or an empty string. A webhook's configuration is cluster-scoped. */}}
+{{- define "ensembles.hasEvictionWebhook" -}}
+{{- if and (eq .Values.scope "Cluster") (dig "evictionWebhook" "enabled" true .Values.AsMap) }}true{{ end -}}
+{{- end -}}
+
+{{- define "ensembles.webhookPort" -}}
+{{- .Values.ports.webhook | default 10250 -}}
+{{- end -}}
+
 {{/* Fixed or Assigned. OpenShift rejects users and groups outside the range that it has given a namespace. */}}
 {{- define "ensembles.userIds" -}}
 {{- $assigned := .Capabilities.APIVersions.Has "security.openshift.io/v1" | ternary "Assigned" "Fixed" -}}

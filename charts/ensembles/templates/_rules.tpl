@@ -89,3 +89,18 @@
   resourceNames: [{{ . }}-learnt]
   verbs: [create, patch]
 {{- end -}}
+
+{{/* The leader writes its certificate into the eviction webhook's configuration. Takes the name of that. */}}
+{{- define "ensembles.rules.webhook" -}}
+- apiGroups: [admissionregistration.k8s.io]
+  resources: [validatingwebhookconfigurations]
+  resourceNames: [{{ . }}]
+  verbs: [list, patch]
+{{- end -}}
+
+{{/* The leader labels its own pod for the webhook's Service. */}}
+{{- define "ensembles.rules.leader" -}}
+- apiGroups: [""]
+  resources: [pods]
+  verbs: [patch]
+{{- end -}}

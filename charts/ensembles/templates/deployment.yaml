@@ -121,6 +121,10 @@ spec:
               value: {{ .Values.modelCache.maxMib | quote }}
             - name: ENSEMBLES_NETWORK_PEERS
               value: {{ if (.Values.networkPolicy.ensembles).enabled }}{{ include "ensembles.networkPeers" . | quote }}{{ else }}""{{ end }}
+            - name: ENSEMBLES_EVICTION_WEBHOOK
+              value: {{ if include "ensembles.hasEvictionWebhook" . }}{{ .Release.Namespace }}/{{ include "ensembles.fullname" . }}-evictions{{ else }}""{{ end }}
+            - name: ENSEMBLES_WEBHOOK_PORT
+              value: {{ include "ensembles.webhookPort" . | quote }}
             - name: ENSEMBLES_LIVENESS_PORT
               value: {{ .Values.ports.liveness | quote }}
             - name: ENSEMBLES_METRICS_PORT
@@ -137,6 +141,8 @@ spec:
               containerPort: {{ .Values.ports.liveness }}
             - name: metrics
               containerPort: {{ .Values.ports.metrics }}
+            - name: webhook
+              containerPort: {{ include "ensembles.webhookPort" . }}
           # /healthz responds before leader election, and fails only if the reconcile loop stalls for three minutes.
           startupProbe:
             httpGet: {path: /healthz, port: health}

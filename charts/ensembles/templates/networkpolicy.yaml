@@ -17,6 +17,11 @@ spec:
       {{- with .Values.networkPolicy.metricsFrom }}
       from: {{- toYaml . | nindent 8 }}
       {{- end }}
+    {{- if include "ensembles.hasEvictionWebhook" . }}
+    # The API server, by port only, because its address differs between clusters.
+    - ports:
+        - port: webhook
+    {{- end }}
   egress:
     # DNS.
     - ports:

@@ -41,12 +41,20 @@ subjects:
 {{- $objects = printf "%s\n%s" $objects (include "ensembles.rules.upgrades" .) }}
 {{- end }}
 {{- $cluster := include "ensembles.rules.cluster" . }}
+{{- $webhook := include "ensembles.hasEvictionWebhook" . }}
+{{- if $webhook }}
+{{- $cluster = printf "%s\n%s" $cluster (include "ensembles.rules.webhook" (printf "%s-evictions" $name)) }}
+{{- end }}
 {{- if $scoped }}
 {{- include "ensembles.role" (dict "root" . "name" $name "namespace" .Release.Namespace "rules" $objects) }}
 {{- else if .Values.watchNamespaces }}
 {{- include "ensembles.role" (dict "root" . "name" $name "rules" $cluster) }}
 {{- range .Values.watchNamespaces }}
 {{- include "ensembles.role" (dict "root" $ "name" $name "namespace" . "rules" $objects) }}
+{{- end }}
+{{- if $webhook }}
+{{- $rules := include "ensembles.rules.leader" . }}
+{{- include "ensembles.role" (dict "root" . "name" (printf "%s-leader" $name) "namespace" .Release.Namespace "rules" $rules) }}
 {{- end }}
 {{- if $inventory }}
 {{- $rules := include "ensembles.rules.inventory" $inventory }}

@@ -127,6 +127,8 @@ class ClusterState:
     """By ensemble UID, the recent peak of what all its replicas together have served per second, if known."""
     stuck_pods: frozenset[str] = frozenset()
     """UIDs of the pods that are still terminating after their deadline."""
+    evicted_pods: frozenset[str] = frozenset()
+    """UIDs of the serving pods whose eviction was requested."""
     pool_shapes: str = ""
     """The persisted `ClusterOverview.pool_shapes`."""
     admissions: Mapping[tuple[str, str], Admission] = field(default_factory=dict)
@@ -457,8 +459,8 @@ class PlacementDecision:
     """Nodes of its pods that are cordoned or tainted for removal."""
     node_faults: Mapping[str, NodeFault] = field(default_factory=dict)
     """By node, the faults that the plans take into account."""
-    replaceable: bool = False
-    """Whether it has a single replica, and another node has a spare device that could replace it."""
+    evicted_pods: frozenset[str] = frozenset()
+    """Those of `ClusterState.evicted_pods` that are its own."""
     sharing_note: str | None = None
     """The reason why a replica that may share a GPU has its own devices, or stays on an overloaded GPU."""
     warm_nodes: frozenset[str] = frozenset()

@@ -1,4 +1,4 @@
-"""Starts the operator's tasks: watches, reconciler, pod observer, autoscaler, CRD check and Lease renewal."""
+"""Starts the operator's tasks: watches, reconciler, pod observer, autoscaler, webhook, CRD check and Lease renewal."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ import kopf
 
 from ensemble_operator.api.crd import crds
 from ensemble_operator.controller.autoscaler import Autoscaler
+from ensemble_operator.controller.eviction_webhook import EvictionWebhook
 from ensemble_operator.controller.kube import resources
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import KubeClient, KubeError, connect, retry_until_available
@@ -89,7 +90,10 @@ async def run(settings: Settings) -> None:
         namespaces = await retry_until_available(partial(_find_namespaces, kube, settings))
         # Importing the planner is the longest step of a failover, so a standby does that while it waits for the Lease.
         worker.start()
-        elections, renewals = await _become_leader(kube, settings, namespaces, heartbeat)
+        pod_name = os.environ.get("HOSTNAME") or socket.gethostname()
+        webhook = EvictionWebhook(kube, settings, pod_name)
+        await webhook.leave_service()
+        elections, renewals = await _become_leader(kube, settings, pod_name, namespaces, heartbeat)
         metrics.leader.set(1)
         sources = await retry_until_available(partial(discover_resources, kube, settings, namespaces))
         scopes = {resource: _find_scope(resource, settings, namespaces) for resource in sources}
@@ -113,6 +117,7 @@ async def run(settings: Settings) -> None:
                 ).run(),
                 UpdateObserver(reconciler.list_updating_pods, reconciler.update_reports).run(),
                 Autoscaler(cache, reconciler).run(),
+                webhook.run(reconciler),
                 monitor_crds(kube, metrics),
                 _monitor_namespaces(kube, settings, namespaces),
                 *renewals,
@@ -154,13 +159,12 @@ async def _monitor_namespaces(kube: KubeClient, settings: Settings, namespaces: 
 
 
 async def _become_leader(
-    kube: KubeClient, settings: Settings, namespaces: Sequence[str], heartbeat: Heartbeat
+    kube: KubeClient, settings: Settings, identity: str, namespaces: Sequence[str], heartbeat: Heartbeat
 ) -> tuple[list[LeaderElection], list[asyncio.Task[None]]]:
     """Acquire the Lease of each scope, and return the elections with their renewal tasks.
 
     All operators acquire Leases in the same order, so two of them cannot wait for each other.
     """
-    identity = os.environ.get("HOSTNAME") or socket.gethostname()
     shared = settings.lease_namespace or DEFAULT_LEASE_NAMESPACE
     elections = [LeaderElection(kube, identity, n, shared, heartbeat.beat, settings.installation) for n in namespaces]
     renewals = []

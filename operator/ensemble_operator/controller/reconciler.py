@@ -17,8 +17,8 @@ from ensemble_operator.controller.decision import Decision
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import KubeClient, KubeError, retry_until_available
 from ensemble_operator.controller.kube.leader_election import LeaderElection
-from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
-from ensemble_operator.controller.kube.resources import Resource
+from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, PodRecord
+from ensemble_operator.controller.kube.resources import PODS, Resource
 from ensemble_operator.controller.kube.writer import ObjectWriter
 from ensemble_operator.controller.metrics import Metrics
 from ensemble_operator.controller.planning_process import DecisionError, PlanningProcess
@@ -31,6 +31,7 @@ from ensemble_operator.controller.scheduler.node_faults import NodeFaults
 from ensemble_operator.controller.scheduler.slow_replicas import PodLoad
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.controller.status.conditions import RuntimeStats, ScalingReport
+from ensemble_operator.manifests import labels
 
 logger = logging.getLogger(__name__)
 
@@ -111,6 +112,25 @@ class Reconciler:
     def is_slow(self, pod: ManagedPod) -> bool:
         """Return whether a pod was much slower than its siblings in its last poll."""
         return self._memory.slow_replicas.is_suspect(pod)
+
+    def should_hold_eviction(self, namespace: str, name: str) -> bool:
+        """Return whether the eviction of a pod must wait, and if so trigger the move of its replica."""
+        cached = self._context.cache.get(PODS, namespace, name)
+        pod = cached.record.own if cached and isinstance(cached.record, PodRecord) else None
+        if pod is None or not self.is_managed(namespace) or not _is_serving(pod):
+            return False
+        if self._memory.is_victim(pod):  # the operator's own eviction
+            return False
+        is_held = self._memory.evictions.should_hold(pod, time.monotonic())
+        if is_held:
+            self.trigger()
+        return is_held
+
+    def should_hold_own_eviction(self, node: str) -> bool:
+        """Return whether the eviction of the operator's pod, which runs on this node, must wait."""
+        pods = self._context.cache.list_managed_pods().values()
+        has_replicas = any(pod.node == node and _is_serving(pod) for pod in pods)
+        return has_replicas and self._memory.evictions.should_hold_operator(node, time.monotonic())
 
     def list_updating_pods(self) -> list[tuple[ManagedPod, float]]:
         """Return the pods that in-place updates wait for, each with its progress deadline in seconds."""
@@ -211,3 +231,7 @@ class Reconciler:
     def is_managed(self, namespace: str) -> bool:
         """Return whether this operator manages the ensembles of a namespace."""
         return self._scope.is_managed(namespace)
+
+
+def _is_serving(pod: ManagedPod) -> bool:
+    return pod.is_available and pod.labels.get(labels.COMPONENT) == labels.SERVING

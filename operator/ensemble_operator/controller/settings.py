@@ -173,6 +173,14 @@ class Settings(BaseModel):
             "[...]}. The monitors must include the operator."
         ),
     )
+    eviction_webhook: Annotated[str, StringConstraints(pattern=r"^([a-z0-9-]+/[a-z0-9-]+)?$")] = Field(
+        "",
+        description=(
+            "NAMESPACE/NAME of the eviction webhook's Service. Its ValidatingWebhookConfiguration has the same name. "
+            "If empty, no eviction waits for a replacement."
+        ),
+    )
+    webhook_port: Port = Field(10250, description="Port of the eviction webhook; 0 picks a free port.")
     liveness_port: Port = Field(8080, description="Port of /healthz; 0 picks a free port.")
     metrics_port: Port = Field(8081, description="Port of /metrics; 0 picks a free port.")
     log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = Field("INFO", description="Minimum log level.")

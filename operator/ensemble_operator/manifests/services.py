@@ -11,9 +11,6 @@ from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_operator.manifests.settings import NetworkPeers
 from ensemble_runtime.config import Serving
 
-AWAITS_REPLACEMENT = f"{labels.GROUP}/awaits-replacement"
-"""Label of a PodDisruptionBudget that blocks every eviction, and that only the operator releases."""
-
 
 def build_service(owner: Owner, serving: Serving, settings: ServiceSettings | None = None) -> Object:
     """Build the client-facing Service. It is never recreated, so its address is stable, and its selector is constant.
@@ -108,28 +105,24 @@ def _build_network_policy(
     }
 
 
-def build_disruption_budget(owner: Owner, replicas: int, pods: int = 0, *, held: int = 0) -> Object | None:
+def build_disruption_budget(owner: Owner, replicas: int, pods: int = 0) -> Object | None:
     """Build a PodDisruptionBudget that allows one pod to be evicted at a time.
 
-    A single replica gets none unless it is held, because its node could never be drained.
+    A single replica gets none, because its node could never be drained.
 
     Args:
         pods: The total number of pods, if replicas have several. A replica that loses any of its pods is down.
-        held: The number of pods to protect from any eviction, while a replacement is possible.
     """
-    if replicas < 2 and not held:
+    if replicas < 2:
         return None
-    several = pods > replicas or held > 1
-    marks = labels.build_common_labels(owner.name) | ({AWAITS_REPLACEMENT: "true"} if held else {})
-    chosen = (
-        {labels.ENSEMBLE: owner.name, labels.COMPONENT: labels.SERVING} if several else labels.select_heads(owner.name)
-    )
+    all_pods = {labels.ENSEMBLE: owner.name, labels.COMPONENT: labels.SERVING}
+    chosen = all_pods if pods > replicas else labels.select_heads(owner.name)
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
-        "metadata": owner.metadata(owner.name, marks),
+        "metadata": owner.metadata(owner.name, labels.build_common_labels(owner.name)),
         "spec": {
-            "minAvailable": held or max(replicas, pods) - 1,
+            "minAvailable": max(replicas, pods) - 1,
             "selector": {"matchLabels": chosen},
             "unhealthyPodEvictionPolicy": "AlwaysAllow",
         },

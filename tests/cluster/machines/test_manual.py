@@ -260,11 +260,12 @@ class Guides:
         self._reader.run("kubectl delete quota team")
 
     def drain_node(self, page: Page) -> None:
-        self._reader.run("kubectl wait pdb/iris --for=create --timeout=5m")
         (pod,) = self._space.pods("iris")
         node = pod["spec"]["nodeName"]
         self._reader.environment["NODE"] = node
-        assert "disruption budget" in self._type(page, "kubectl drain", keep=r"\A(.*\n){3}|evicted$|drained$")
+        assert "until its replacement is ready" in self._type(
+            page, "kubectl drain", keep=r"\A(.*\n){3}|evicted$|drained$"
+        )
         self._wait_for_single_pod()
         assert node not in self._type(page, "get pods")
         self._type(page, "uncordon")

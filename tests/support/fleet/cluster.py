@@ -50,8 +50,14 @@ class FleetApi(ApiServer):
         super().__init__()
         self.events: list[Body] = []
         self.created_pods: list[Body] = []
+        self.admits_eviction: Callable[[Body], bool] = lambda pod: True
+        self.node_selector: dict[str, str] = {}
+        """Admission adds it to each of the operator's pods."""
 
     async def apply(self, body: Body, *, dry_run: bool = False, **options: Any) -> Body:
+        if self.node_selector and body["kind"] == "Pod" and "spec" in body:
+            selector = body["spec"].get("nodeSelector", {}) | self.node_selector
+            body = body | {"spec": body["spec"] | {"nodeSelector": selector}}
         is_new_pod = body["kind"] == "Pod" and get_key(body) not in self.objects and not dry_run
         stored = await super().apply(body, dry_run=dry_run, **options)
         if body["kind"] == "Event":
@@ -59,6 +65,11 @@ class FleetApi(ApiServer):
         if is_new_pod:
             self.created_pods.append(stored)
         return stored
+
+    async def evict(self, namespace: str, name: str, uid: str, *, dry_run: bool = False) -> None:
+        if not dry_run and not self.admits_eviction(self.objects["Pod", namespace, name]):
+            raise KubeError("a webhook denied the eviction", 429)
+        await super().evict(namespace, name, uid, dry_run=dry_run)
 
     async def create(self, body: Body) -> None:
         if get_key(body) not in self.objects:
@@ -104,6 +115,7 @@ class Fleet:
         self.after_round: Callable[[], None] = lambda: None
         self.api.store({"kind": "PriorityClass", "metadata": {"name": "high"}, "value": 1000})
         self.api.admit_pod = self._admit_pod
+        self.api.admits_eviction = self.admits_eviction
         self.set_pools()
         self.restart_operator()
 
@@ -121,6 +133,12 @@ class Fleet:
         self._observer = observer.PodObserver(cache, self._operator.update_stats, **options)
         self._polled_at = self.api.seconds
         self._cycled_at = -math.inf
+
+    def admits_eviction(self, pod: Body) -> bool:
+        """Send a request to the operator's eviction webhook, which an earlier release lacks."""
+        if not hasattr(self._operator, "should_hold_eviction"):
+            return True
+        return not self._operator.should_hold_eviction(pod["metadata"]["namespace"], pod["metadata"]["name"])
 
     def set_pools(self, *pools: Body) -> None:
         """Declare node pools. They add a node only when a test does."""
@@ -179,6 +197,12 @@ class Fleet:
         machine = self.nodes.machines[name]
         machine.is_cordoned = is_cordoned
         self.api.store(machine.build_node())
+
+    def set_device_plugin(self, name: str, *, is_down: bool) -> None:
+        machine = self.nodes.machines[name]
+        machine.is_plugin_down = is_down
+        node = machine.build_node()
+        self.api.update(node, {"status": node["status"]})
 
     def remove_node(self, name: str) -> None:
         """Let a node vanish with its pods."""

@@ -78,6 +78,8 @@ class Machine:
     """By GPU index, the factor by which it is slower than its type."""
     is_cordoned: bool = False
     memory_mib: int = 256 * 1024
+    is_plugin_down: bool = False
+    """Whether the kubelet offers no GPUs. Running pods keep theirs."""
 
     @property
     def gpus(self) -> int:
@@ -91,7 +93,7 @@ class Machine:
         allocatable = {"cpu": str(self.cores), "memory": f"{self.memory_mib}Mi"}
         if self.gpu is not None:
             labels |= {f"{GPU}.product": self.gpu.name, f"{GPU}.memory": str(self.gpu.memory_mib)}
-            allocatable[GPU] = str(self.count)
+            allocatable[GPU] = str(0 if self.is_plugin_down else self.count)
         return {
             "kind": "Node",
             "metadata": {"name": self.name, "labels": labels},

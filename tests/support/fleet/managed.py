@@ -7,16 +7,17 @@ import math
 from dataclasses import dataclass
 
 from support.fleet.cluster import Fleet
+from support.fleet.hardware import A100, GPU
 from support.fleet.nodes import get_amount, is_pinned
 from support.sample_objects import Body
 from support.simulated_cluster import is_available, is_live
-from support.testbed.scale_down import ScaleDownRules
+from support.testbed.scale_down import KARPENTER, ScaleDownRules
 
 NODE_MIB = (16 * 1024, 128 * 1024)
 """The memory of the autoscaler's two kinds of nodes. It adds the first that fits a pod."""
 _UNNEEDED_SECONDS = 60
 _DRAIN_SECONDS = 1500
-"""The timeout of a drain. It outlasts the progress deadline, for which a budget may wait for a replacement."""
+"""The timeout of a drain. It outlasts the progress deadline, for which an eviction may wait for a replacement."""
 _PLATFORM = {"kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64"}
 
 
@@ -25,6 +26,8 @@ class _Drain:
     node: str
     starts: float
     ends: float
+    only_uid: str | None = None
+    """Set if one pod is evicted, and its node stays schedulable."""
 
 
 def _is_unschedulable(pod: Body) -> bool:
@@ -32,16 +35,24 @@ def _is_unschedulable(pod: Body) -> bool:
 
 
 class ManagedCluster:
-    """Acts after each round of a fleet, whose nodes all have the same number of cores."""
+    """Acts after each round of a fleet, whose nodes all have the same number of cores and of GPUs."""
 
-    def __init__(self, fleet: Fleet, cores: int, rules: ScaleDownRules | None, node_seconds: float = 90) -> None:
+    def __init__(
+        self, fleet: Fleet, cores: int, rules: ScaleDownRules | None, node_seconds: float = 90, gpus: int = 0
+    ) -> None:
         """Without `rules`, the cluster has no autoscaler. With them, a new node takes `node_seconds`."""
         self.fleet = fleet
         self.download_seconds = 0.0
         self.queue_millis = math.inf
         """The quota of a queue such as Kueue, which gates the pods beyond it."""
         self.may_scale_down = True
+        self.forbidden_nodes: set[str] = set()
+        """The nodes of another team, which no autoscaler manages."""
+        self.has_timed_out = False
+        """Whether the last drain or eviction has left a pod on its node."""
+        self.node_labels = rules.node_labels if rules else {}
         self._cores = cores
+        self._gpus = gpus
         self._rules = rules
         self._node_seconds = node_seconds
         self._numbers = itertools.count()
@@ -59,15 +70,40 @@ class ManagedCluster:
         return not self._orders and self._drain is None and self._choose_unneeded_node() is None
 
     def add_node(self, memory_mib: int = NODE_MIB[0]) -> None:
-        labels = _PLATFORM | (self._rules.node_labels if self._rules else {})
-        self.fleet.add_node(f"node-{next(self._numbers)}", cores=self._cores, memory_mib=memory_mib, labels=labels)
+        labels = self.fleet.api.node_selector | self.node_labels
+        self._add_machine(f"node-{next(self._numbers)}", memory_mib, labels)
         self._changed_at = self.fleet.api.seconds
 
+    def confine(self, forbidden_nodes: int) -> None:
+        """Add nodes of another team, and let admission confine pods to the nodes that are added later."""
+        self.fleet.api.node_selector = {"team": "ours"}
+        self.forbidden_nodes = {f"foreign-{index}" for index in range(forbidden_nodes)}
+        for name in sorted(self.forbidden_nodes):
+            self._add_machine(name, NODE_MIB[0], {"team": "others"})
+
+    def list_nodes(self) -> list[str]:
+        """Return the nodes that the pods may use."""
+        return [name for name in self.fleet.nodes.machines if name not in self.forbidden_nodes]
+
     def fill_nodes(self) -> None:
-        """Give all free cores to another team's pods."""
-        for name in self.fleet.nodes.machines:
-            if free := 1000 * self._cores - sum(get_amount(pod, "cpu") for pod in self._list_pods_on(name)):
-                self.fleet.add_foreign_pod(name, gpus=0, cores=free / 1000)
+        """Give all their free cores and GPUs to another team's pods."""
+        for name in self.list_nodes():
+            pods = self._list_pods_on(name)
+            millis = 1000 * self._cores - sum(get_amount(pod, "cpu") for pod in pods)
+            gpus = self._gpus - sum(get_amount(pod, GPU) for pod in pods)
+            if millis:
+                self.fleet.add_foreign_pod(name, gpus=gpus, cores=millis / 1000)
+
+    def has_capacity_elsewhere(self, pod: Body) -> bool:
+        """Return whether a copy of a pod could start on another node."""
+        nodes = self.fleet.nodes
+        for name in self.list_nodes():
+            machine = nodes.machines[name]
+            has_gpus = get_amount(pod, GPU) <= len(nodes.list_free_gpus(machine))
+            has_capacity = has_gpus and nodes.has_capacity(machine, get_amount(pod, "cpu"), get_amount(pod, "memory"))
+            if has_capacity and name != pod["spec"]["nodeName"]:
+                return True
+        return False
 
     def remove_other_teams(self) -> None:
         for pod in self.fleet.api.list_objects("Pod", "batch"):
@@ -85,14 +121,18 @@ class ManagedCluster:
         return True
 
     def evict(self, pod: Body) -> None:
-        if is_live(pod) and self.has_budget(pod):
-            self.fleet.api.terminate(pod)
+        """Begin to evict one pod without a cordon or a taint, as the descheduler does."""
+        now = self.fleet.api.seconds
+        self._begin_drain(_Drain(pod["spec"]["nodeName"], now, now + _DRAIN_SECONDS, pod["metadata"]["uid"]))
 
     def drain(self, node: str) -> None:
         """Begin to drain a node as kubectl does, which evicts right after it cordons. The node then returns."""
         self.fleet.cordon(node)
-        self._drain = _Drain(node, self.fleet.api.seconds, self.fleet.api.seconds + _DRAIN_SECONDS)
-        self._continue_drain(self._drain)
+        self._begin_drain(_Drain(node, self.fleet.api.seconds, self.fleet.api.seconds + _DRAIN_SECONDS))
+
+    def expire(self, node: str) -> None:
+        """Begin to end a node as Karpenter does at `expireAfter`: it taints the node and evicts in the same step."""
+        self._taint_and_drain(node, KARPENTER.taint, KARPENTER.delay_seconds, _DRAIN_SECONDS)
 
     def step(self) -> None:
         if self._rules is not None:
@@ -101,6 +141,10 @@ class ManagedCluster:
             self._continue_drain(self._drain)
         elif self.fleet.api.seconds >= self._changed_at + _UNNEEDED_SECONDS:
             self._scale_down()
+
+    def _add_machine(self, name: str, memory_mib: int, labels: dict[str, str]) -> None:
+        gpu = A100 if self._gpus else None
+        self.fleet.add_node(name, gpu, self._gpus, cores=self._cores, memory_mib=memory_mib, labels=_PLATFORM | labels)
 
     def _list_pods_on(self, node: str) -> list[Body]:
         return [pod for pod in self.fleet.api.list_objects("Pod") if pod["spec"].get("nodeName") == node]
@@ -138,28 +182,44 @@ class ManagedCluster:
         if self._rules is None or not self.may_scale_down:
             return None
         api = self.fleet.api
-        return self._rules.choose_node(api.list_objects("Node"), api.list_objects("Pod"), self.has_budget)
+        nodes = [api.objects["Node", "", name] for name in self.list_nodes()]
+        return self._rules.choose_node(nodes, api.list_objects("Pod"), self.has_budget)
 
     def _scale_down(self) -> None:
         node = None if self._orders else self._choose_unneeded_node()
-        if node is None:
-            return
-        taint = {"key": self._rules.taint, "effect": "NoSchedule"}
+        if node is not None:
+            self._taint_and_drain(node, self._rules.taint, self._rules.delay_seconds, self._rules.eviction_seconds)
+
+    def _taint_and_drain(self, node: str, key: str, delay_seconds: float, eviction_seconds: float) -> None:
+        taint = {"key": key, "effect": "NoSchedule"}
         self.fleet.api.update(self.fleet.api.objects["Node", "", node], {"spec": {"taints": [taint]}})
-        starts = self.fleet.api.seconds + self._rules.delay_seconds
-        self._drain = _Drain(node, starts, starts + self._rules.eviction_seconds)
-        self._continue_drain(self._drain)
+        starts = self.fleet.api.seconds + delay_seconds
+        self._begin_drain(_Drain(node, starts, starts + eviction_seconds))
+
+    def _begin_drain(self, drain: _Drain) -> None:
+        self._drain = drain
+        self._continue_drain(drain)
 
     def _continue_drain(self, drain: _Drain) -> None:
         now = self.fleet.api.seconds
         pods = [pod for pod in self._list_pods_on(drain.node) if pod["metadata"]["namespace"] != "batch"]
+        pods = [pod for pod in pods if drain.only_uid in (None, pod["metadata"]["uid"])]
         if pods and now < drain.ends:
-            for pod in pods if now >= drain.starts else ():
-                self.evict(pod)
+            if now >= drain.starts:
+                for pod in pods:
+                    self._request_eviction(pod)
             return
-        if pods or self.fleet.nodes.machines[drain.node].is_cordoned:
+        self.has_timed_out = bool(pods)
+        if pods or drain.only_uid or self.fleet.nodes.machines[drain.node].is_cordoned:
             self.fleet.cordon(drain.node, is_cordoned=False)  # this also removes the taint
         else:
             self.fleet.remove_node(drain.node)
+            if self._rules is None or not self.fleet.nodes.machines:  # a fixed size, or a minimum of one node
+                self.add_node()
         self._drain = None
         self._changed_at = now
+
+    def _request_eviction(self, pod: Body) -> None:
+        """The API server calls webhooks before it checks the budgets."""
+        if is_live(pod) and self.fleet.admits_eviction(pod) and self.has_budget(pod):
+            self.fleet.api.terminate(pod)

@@ -147,6 +147,8 @@ class Nodes:
         self.reports_fusion_costs = True
 
     def list_free_gpus(self, machine: Machine) -> list[int]:
+        if machine.is_plugin_down:
+            return []
         used = {gpu for container in self._list_containers(machine) for gpu in container.gpus}
         return [gpu for gpu in range(machine.gpus) if gpu not in used]
 

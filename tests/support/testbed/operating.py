@@ -43,6 +43,7 @@ class Operator:
             "runtime_platforms": "linux/amd64",  # as KWOK's nodes say of themselves, wherever the tests run
             "liveness_port": 0,
             "metrics_port": 0,
+            "webhook_port": 0,
             "debounce_seconds": 0.05,
             **settings,
         }

@@ -7,7 +7,7 @@ Cluster Autoscaler 1.36.1, from these files in `cluster-autoscaler/` of kubernet
 - `utils/drain/drain.go` defines local storage.
 - `core/scaledown/eligibility/eligibility.go` and `simulator/utilization/info.go` have the utilization threshold.
 - `core/scaledown/planner/planner.go` only ranks a node last if a budget protects a pod that is safe to evict.
-- `core/scaledown/actuation/drain.go` retries evictions, and `config/flags/flags.go` has the delays.
+- `core/scaledown/actuation/drain.go` retries an eviction after any error, and `config/flags/flags.go` has the delays.
 
 Karpenter 1.14.1, from these files in `pkg/` of kubernetes-sigs/karpenter:
 
@@ -15,6 +15,8 @@ Karpenter 1.14.1, from these files in `pkg/` of kubernetes-sigs/karpenter:
 - `controllers/disruption/consolidation.go` deletes a node whose pods fit on the others, whatever its utilization.
 - `controllers/disruption/queue.go` taints it, and `controllers/node/termination/terminator/eviction.go` retries
   evictions without a limit.
+- `controllers/nodeclaim/expiration/controller.go` deletes an expired node whatever its budgets.
+  `controllers/node/termination/controller.go` then taints and drains it in one step.
 
 The stand-ins omit the time for which a node must be unneeded, and Karpenter's replacement by a cheaper node.
 """

@@ -55,7 +55,6 @@ from ensemble_operator.manifests.revision import (
     Runtime,
     SpecRevision,
 )
-from ensemble_operator.manifests.services import AWAITS_REPLACEMENT
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import DeviceUnavailableError, ModelEvictedError, VerificationError
 
@@ -353,8 +352,6 @@ class ChildRecord:
     """The component label: serving or profiling."""
     foreign: bool = False
     """Whether another field manager wrote to it, apart from status and finalizers."""
-    awaits_replacement: bool = False
-    """Whether it is a PodDisruptionBudget that blocks evictions until a replacement is ready."""
     data: Mapping[str, str] = field(default_factory=dict)
     """The data of a ConfigMap that the operator does not manage, such as the static inventory."""
     common_metadata: str | None = None
@@ -623,7 +620,6 @@ def _parse_child(body: Body) -> ChildRecord:
         deleting="deletionTimestamp" in meta,
         component=(meta.get("labels") or {}).get(COMPONENT, ""),
         foreign=any(map(_is_foreign_manager, meta.get("managedFields") or ())),
-        awaits_replacement=AWAITS_REPLACEMENT in (meta.get("labels") or {}),
         data={} if _is_managed(body) else dict(body.get("data") or {}),
         common_metadata=(meta.get("annotations") or {}).get(COMMON_METADATA),
     )

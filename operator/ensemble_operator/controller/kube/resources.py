@@ -61,6 +61,13 @@ LIMIT_RANGES = Resource("", "v1", "limitranges", "LimitRange")
 QUOTAS = Resource("", "v1", "resourcequotas", "ResourceQuota")
 HPAS = Resource("autoscaling", "v2", "horizontalpodautoscalers", "HorizontalPodAutoscaler")
 LEASES = Resource("coordination.k8s.io", "v1", "leases", "Lease")
+WEBHOOKS = Resource(
+    "admissionregistration.k8s.io",
+    "v1",
+    "validatingwebhookconfigurations",
+    "ValidatingWebhookConfiguration",
+    namespaced=False,
+)
 EVENTS = Resource("", "v1", "events", "Event")
 
 CHILDREN = (PODS, CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, SECRETS, CLAIMS, TEMPLATES)
@@ -70,5 +77,5 @@ ADOPTABLE = frozenset({PODS, CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, TEMPLATES
 
 BY_KIND = {
     resource.kind: resource
-    for resource in (ENSEMBLES, PROFILES, NODES, VOLUMES, SLICES, EVENTS, LEASES, REVISIONS, *CHILDREN)
+    for resource in (ENSEMBLES, PROFILES, NODES, VOLUMES, SLICES, EVENTS, LEASES, REVISIONS, WEBHOOKS, *CHILDREN)
 }

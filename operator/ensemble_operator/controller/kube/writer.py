@@ -22,10 +22,8 @@ from ensemble_operator.controller.kube.resources import (
     TEMPLATES,
     Resource,
 )
-from ensemble_operator.inventory.usage import MANAGED_BY
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Owner, hash_json
-from ensemble_operator.manifests.services import AWAITS_REPLACEMENT
 
 _USER_NAMED_RESOURCES = (SERVICES, BUDGETS, POLICIES)
 """Resources that are named after the ensemble, so that their name may collide with a user's object."""
@@ -56,10 +54,6 @@ class ObjectWriter:
         resource, meta = BY_KIND[body["kind"]], body["metadata"]
         if resource is SECRETS:
             await self._kube.create(body)
-            return
-        if AWAITS_REPLACEMENT in meta.get("labels", ()) and await self._has_user_budget(
-            meta["namespace"], meta["name"]
-        ):
             return
         if resource in _USER_NAMED_RESOURCES:
             await self._check_owner(resource, body)
@@ -200,27 +194,6 @@ class ObjectWriter:
         """Drop the entries of all other objects."""
         for key in self._applied.keys() - keys:
             del self._applied[key]
-
-    async def _has_user_budget(self, namespace: str, ensemble: str) -> bool:
-        """Return whether a user's PodDisruptionBudget has an ensemble's name or may select its pods.
-
-        The operator then adds none for a single replica, because the API server never evicts a pod with two budgets.
-        """
-        if self._cache.get(BUDGETS, namespace, ensemble) is not None:
-            return False
-        found = await self._kube.list(BUDGETS, namespace=namespace, selector=f"{MANAGED_BY}!={labels.MANAGER}")
-        if not found.items:
-            return False
-        pods = [pod.labels for (home, _), pod in self._cache.list_managed_pods().items() if home == namespace]
-        own = [marks.items() for marks in pods if marks.get(labels.ENSEMBLE) == ensemble]
-        for budget in found.items:
-            if budget["metadata"]["name"] == ensemble:
-                return True
-            for pod_labels in own:
-                selector = budget["spec"].get("selector") or {}
-                if (selector.get("matchLabels") or {}).items() <= pod_labels:
-                    return True
-        return False
 
     async def _check_owner(self, resource: Resource, body: dict[str, Any]) -> None:
         """Raise if the object exists with another owner, since a forced apply would take it over."""

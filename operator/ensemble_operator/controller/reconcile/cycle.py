@@ -186,6 +186,7 @@ class CycleRunner:
             node_faults=memory.faults.update(owned, now, memory.slow_replicas.list_symptoms(owned, now)),
             rejected_surges=memory.list_rejected_surges(ensembles.values(), now),
             stuck_pods=frozenset().union(*(progress.stuck_pods for progress in memory.ensembles.values())),
+            evicted_pods=memory.evictions.update(owned, now),
             reached={
                 uid: progress.stats.reached for uid, progress in memory.ensembles.items() if progress.stats.reached
             },

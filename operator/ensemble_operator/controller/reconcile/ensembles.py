@@ -104,6 +104,7 @@ class EnsembleSyncer:
         progress_due = math.inf if changes.due is None else time.monotonic() + changes.due
         deadline = ensemble.spec.rollout.progress_timeout_seconds if ensemble else 0
         state.updating_pods = [(snapshot.existing.pods[name], deadline) for name in changes.update.polled]
+        self._memory.evictions.hold(snapshot.decision.placement.evicted_pods, deadline if changes.evacuating else 0)
         self._record_stuck_pods(snapshot, changes)
         self._record_node_faults(snapshot, changes)
 

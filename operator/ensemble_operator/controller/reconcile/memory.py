@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import Decision
+from ensemble_operator.controller.evictions import EvictionRequests
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
 from ensemble_operator.controller.metrics import FleetUsage
 from ensemble_operator.controller.reconcile.usage import compute_usage
@@ -90,6 +91,7 @@ class Memory:
     rejected_surges: Backoff[tuple[str, int]] = field(default_factory=lambda: Backoff(*_SURGE_BACKOFF_SECONDS))
     """By ensemble UID and generation, so that the rejection of one change does not cost the next its surge."""
     slow_replicas: SlowReplicas = field(default_factory=SlowReplicas)
+    evictions: EvictionRequests = field(default_factory=EvictionRequests)
     ensembles: defaultdict[str, EnsembleProgress] = field(default_factory=lambda: defaultdict(EnsembleProgress))
     """By UID."""
     scaling: Mapping[str, ScalingReport] = field(default_factory=dict)
@@ -127,6 +129,14 @@ class Memory:
         if not rejected:
             return frozenset()
         return frozenset(record.uid for record in records if (record.uid, record.generation) in rejected)
+
+    def is_victim(self, pod: ManagedPod) -> bool:
+        """Return whether the last cycle has nominated a pod for preemption."""
+        for progress in self.ensembles.values():
+            nomination = progress.snapshot and progress.snapshot.decision.shortage.nomination
+            if nomination and any(victim.uid == pod.uid for victim in nomination.victims):
+                return True
+        return False
 
     def compute_fleet_usage(self, now: float) -> FleetUsage:
         """Return the usage of all ensembles at the monotonic time `now`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 from ensemble_operator.controller.decision import ClusterState, Decision, ObjectKey
@@ -34,7 +34,6 @@ def take_snapshots(
     """Return one snapshot per ensemble, sorted by name. Those edited since `state` wait for the next cycle."""
     pods = _group_pods(context.cache, state, warnings)
     children, edited = _group_children(context)
-    victims = _list_victims(decisions.values())
     history: dict[str, list[SpecRevisionRecord]] = defaultdict(list)
     for _, spec_revision in sorted(context.cache.all(REVISIONS).items()):
         history[spec_revision.owner].append(spec_revision)
@@ -44,11 +43,11 @@ def take_snapshots(
         decision = decisions.get(key)
         if decision is None or record != state.ensembles.get(key) or record.deleting:
             continue
-        if key in victims:  # a budget that waits for a drain must not block a preemption
-            decision = replace(decision, placement=replace(decision.placement, replaceable=False))
         uid = record.uid
         progress = memory.ensembles[uid]
         own_pods = pods[record.namespace, uid, labels.SERVING]
+        if evicted := state.evicted_pods.intersection(pod.uid for pod in own_pods.values()):
+            decision = replace(decision, placement=replace(decision.placement, evicted_pods=evicted))
         existing = ObservedObjects(
             pods=own_pods,
             children=children[uid],
@@ -92,16 +91,3 @@ def _group_children(context: Context) -> tuple[dict[str, dict[ChildKey, ChildRec
             if context.writer.is_edited((resource, namespace, name), child) or is_outdated:
                 edited[child.owner].add((resource, name))
     return children, edited
-
-
-def _list_victims(decisions: Iterable[Decision]) -> set[ObjectKey]:
-    """Return the ensembles with a pod that is nominated for preemption."""
-    victims = set()
-    for decision in decisions:
-        nomination = decision.shortage.nomination
-        if nomination is None:
-            continue
-        for victim in nomination.victims:
-            namespace, _, name = victim.ensemble.partition("/")
-            victims.add((namespace, name))
-    return victims

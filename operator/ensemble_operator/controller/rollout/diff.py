@@ -35,6 +35,11 @@ from ensemble_operator.controller.rollout.budget import (
     find_failure_in_outage,
     find_waiting_since,
 )
+from ensemble_operator.controller.rollout.disruption import (
+    build_budget,
+    find_evacuation_deadline,
+    list_scheduling_deadlines,
+)
 from ensemble_operator.controller.rollout.history import (
     HistoryUpdate,
     find_last_good,
@@ -70,7 +75,7 @@ from ensemble_operator.controller.rollout.traffic import (
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.exposure import build_token_secret, with_default_ports
 from ensemble_operator.manifests.objects import Object, Owner, hash_json, make_config_map_name, make_pod_name
-from ensemble_operator.manifests.pod import SAFE_TO_EVICT, add_shared_decisions
+from ensemble_operator.manifests.pod import add_shared_decisions
 from ensemble_operator.manifests.preflight import build_preflight_pod
 from ensemble_operator.manifests.replica import build_replica_objects, spans_nodes
 from ensemble_operator.manifests.resources import split_plan_by_pod
@@ -140,7 +145,7 @@ class Changes:
     stuck: frozenset[str] = frozenset()
     """Names of the pods that are still terminating after their deadline."""
     evacuating: bool = False
-    """Whether evictions are blocked because a replacement for a replica on a draining node is starting."""
+    """Whether evictions wait, because the replacement of a draining replica is starting."""
     due: float | None = None
     """Seconds until the changes must be recomputed even if nothing is observed."""
     update: UpdateStep = field(default_factory=UpdateStep)
@@ -171,8 +176,7 @@ def compute_changes(
     owner = Owner(record.name, record.namespace, record.uid)
     runtimes = None
     if ensemble is None:
-        changes = release_held_budget(owner, existing)
-        changes = replace(changes, traffic=keep_an_endpoint(existing.pods))
+        changes = replace(_fit_budget_to_pods(owner, existing), traffic=keep_an_endpoint(existing.pods))
     else:
         runtimes = select_runtimes(ensemble.spec, decision, existing, settings)
         decision = replace(decision, rollout=replace(decision.rollout, runtime=runtimes.effective))
@@ -264,7 +268,7 @@ def _compute_object_changes(
         )
     history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, progress)
 
-    evacuated, patience = _find_evacuated_pods(wanted, running, existing, step, timeout, now)
+    patience = find_evacuation_deadline(wanted, running, existing.pods, step, timeout, now)
     # A single replica switches as soon as its new pod is ready, so that pod need not be held back.
     may_mix = step.mixed or (len(wanted) == 1 and limits.mix_revisions is not False)
     exclusive = choose_exclusive_revision(existing.pods, step.serving, may_mix=may_mix)
@@ -272,9 +276,11 @@ def _compute_object_changes(
     serving = _find_served_ports(with_default_ports(ensemble.spec.serving), decision, step, existing)
     children = [body for body in replica_objects if body["kind"] != "Pod"]
     children += preflight.dependencies
+    unscheduled = list_scheduling_deadlines(existing.pods.values(), timeout, now)
     if decision.wants_pods and decision.rollout.pod_revision is not None:
         children.append(build_service(owner, serving, ensemble.spec.service))
-        children += _build_budget(owner, ensemble, decision, wanted, running, evacuated)
+        budget = build_budget(owner, ensemble.spec.replicas, decision.placement.pending, wanted, running, unscheduled)
+        children += filter(None, [budget])
     children += _build_network_objects(owner, plans.values(), existing, settings)
     # The operator cannot read Secrets, so it tries to create the token with every new pod and never updates it.
     token = [build_token_secret(owner)] if (step.create or preflight.create) and spans_nodes(plans.values()) else []
@@ -294,8 +300,10 @@ def _compute_object_changes(
         proven=proven,
         serving=serving,
         stuck=stuck,
-        evacuating=bool(evacuated),
-        due=_earliest(progress.due, patience, preflight.due, *terminating.values(), *surges.waiting.values()),
+        evacuating=patience is not None,
+        due=_earliest(
+            progress.due, patience, preflight.due, *terminating.values(), *surges.waiting.values(), *unscheduled
+        ),
     )
 
 
@@ -466,19 +474,13 @@ def _keep_serving(
     owner: Owner, ensemble: InferenceEnsemble, existing: ObservedObjects, running: Sequence[RunningPod]
 ) -> Changes:
     """Return the changes for an ensemble whose pods cannot be replaced at present: only repairs of other objects."""
-    changes = release_held_budget(owner, existing)
-    live = [pod for pod in existing.pods.values() if not pod.deleting]
-    heads = [pod for pod in live if pod.is_head]
-    repairs: list[Object | None] = []
-    if heads:
-        oldest = min(heads, key=lambda pod: (not pod.is_in_service, pod.created))
-        repairs.append(build_service(owner, _copy_ports(ensemble.spec.serving, oldest), ensemble.spec.service))
-    if not (changes.apply or changes.delete):
-        repairs.append(build_disruption_budget(owner, len({pod.replica for pod in live}), len(live)))
+    changes = _fit_budget_to_pods(owner, existing)
+    heads = [pod for pod in existing.pods.values() if pod.is_head and not pod.deleting]
     damaged = []
-    for body in repairs:
-        if body is not None and _is_damaged(_get_key(body), existing):
-            damaged.append(with_digest(body))
+    if heads and _is_damaged((SERVICES, owner.name), existing):
+        oldest = min(heads, key=lambda pod: (not pod.is_in_service, pod.created))
+        service = build_service(owner, _copy_ports(ensemble.spec.serving, oldest), ensemble.spec.service)
+        damaged.append(with_digest(service))
     traffic = keep_an_endpoint(existing.pods)
     return replace(changes, apply=(*changes.apply, *damaged), traffic=traffic, steps=_count_only(running))
 
@@ -506,16 +508,14 @@ def _add_gpu_conflicts(
     return pods
 
 
-def release_held_budget(owner: Owner, existing: ObservedObjects) -> Changes:
-    """Return the changes that stop blocking evictions, for an ensemble whose pods cannot be replaced at present."""
-    budget = existing.children.get((BUDGETS, owner.name))
-    if budget is None or not budget.awaits_replacement:
-        return Changes()
-    ready = [pod for pod in existing.pods.values() if pod.is_available]
-    usual = build_disruption_budget(owner, len({pod.labels.get(labels.COPY) for pod in ready}), len(ready))
-    if usual is None:
-        return Changes(delete=((BUDGETS, owner.name),))
-    return Changes(apply=(with_digest(usual),))
+def _fit_budget_to_pods(owner: Owner, existing: ObservedObjects) -> Changes:
+    """Return the changes to the budget of an ensemble whose pods cannot be replaced, so that it waits for none."""
+    live = [pod for pod in existing.pods.values() if pod.node and not pod.deleting]
+    budget = build_disruption_budget(owner, len({pod.replica for pod in live}), len(live))
+    if budget is not None:
+        return Changes(apply=tuple(_select_changed([budget], existing)))
+    key = (BUDGETS, owner.name)
+    return Changes(delete=(key,)) if key in existing.children else Changes()
 
 
 def _choose_strategy(strategy: Strategy, decision: Decision) -> Strategy:
@@ -570,34 +570,6 @@ def _find_pod_to_replace(
         if not pod.head and not pod.ready:
             unready_shards.append(pod)
     return unready_shards[0] if unready_shards else late  # a head is unready while a shard is
-
-
-def _find_evacuated_pods(
-    wanted: Sequence[DesiredPodSet],
-    running: Sequence[RunningPod],
-    existing: ObservedObjects,
-    step: RolloutStep,
-    timeout: float,
-    now: datetime,
-) -> tuple[frozenset[str], float | None]:
-    """Return the serving pods of replicas on draining nodes whose replacement is starting, and the time it has left."""
-    available = [pod for pod in running if pod.is_available]
-    draining = {pod.replica for pod in available if pod.draining}
-    evacuated: set[str] = set()
-    seconds: list[float] = []
-    for pod_set in wanted:
-        if pod_set.replica not in draining:
-            continue
-        serving = {pod.name for pod in available if pod.replica == pod_set.replica}
-        if serving.issubset(pod_set.pods):
-            continue  # no replacement is planned
-        started = [existing.pods[name] for name in pod_set.pods if name in existing.pods]
-        age = max((pod.compute_age(now) for pod in started), default=0.0)
-        is_starting = bool(started) or pod_set.pods[0] in step.create
-        if is_starting and age < timeout:
-            evacuated |= serving
-            seconds.append(timeout - age)
-    return frozenset(evacuated), min(seconds, default=None)
 
 
 def _find_served_ports(serving: Serving, decision: Decision, step: RolloutStep, existing: ObservedObjects) -> Serving:
@@ -667,6 +639,7 @@ def to_running_pod(name: str, pod: ManagedPod, decision: Decision, *, stuck: boo
     fault = decision.placement.node_faults.get(pod.node)
     has_failed = fault is not None and not pod.ready and (pod.uid in fault.pods or pod.has_node_error)
     is_slow = fault is not None and pod.uid in fault.pods_to_replace
+    is_evicted = pod.uid in decision.placement.evicted_pods
     return RunningPod(
         name=name,
         uid=pod.uid,
@@ -681,7 +654,7 @@ def to_running_pod(name: str, pod: ManagedPod, decision: Decision, *, stuck: boo
         lost=pod.unhealthy or any(node in decision.placement.unavailable_nodes for node, _ in devices),
         unhealthy=pod.unhealthy or has_failed,
         placed=bool(pod.node),
-        draining=is_slow or pod.node in decision.placement.draining_nodes,
+        draining=is_slow or is_evicted or pod.node in decision.placement.draining_nodes,
         stuck=stuck,
     )
 
@@ -698,34 +671,6 @@ def _count_only(running: Iterable[RunningPod]) -> RolloutStep:
     heads = (pod for pod in running if pod.head)
     ready = [head for head in heads if head.is_available]
     return RolloutStep(serving=ready[0].revision if ready else None, ready_replicas=len({pod.replica for pod in ready}))
-
-
-def _build_budget(
-    owner: Owner,
-    ensemble: InferenceEnsemble,
-    decision: Decision,
-    wanted: Sequence[DesiredPodSet],
-    running: Sequence[RunningPod],
-    evacuated: frozenset[str],
-) -> list[Object]:
-    """Return the PodDisruptionBudget, if there is one. It blocks all evictions only while a replacement can come.
-
-    `kubectl drain` evicts right after it cordons, so a single replica is protected in advance. One that the user has
-    marked as safe to evict is protected only once its node is cordoned or tainted.
-    """
-    names = {name for pod_set in wanted for name in pod_set.pods}
-    held = len(names | evacuated) if evacuated else 0
-    may_evict = ensemble.spec.placement.annotations.get(SAFE_TO_EVICT) == "true"
-    is_pending = ensemble.spec.rollout.strategy is Strategy.ON_DELETE and any(pod.name not in names for pod in running)
-    is_draining = any(pod.draining and not pod.deleting for pod in running)
-    if not held and running and decision.placement.replaceable and not (may_evict or is_pending or is_draining):
-        held = len(names)
-    stranded = sum(pod.replica in decision.shortage.stranded for pod in running)
-    # Without the Pending pods, each eviction would lower the minimum, and a drain would take one replica after another.
-    pending = len(decision.placement.pending)
-    replicas = len(wanted) + len(decision.shortage.stranded) + pending
-    found = build_disruption_budget(owner, replicas, len(names) + stranded + pending, held=held)
-    return [found] if found else []
 
 
 def _build_network_objects(

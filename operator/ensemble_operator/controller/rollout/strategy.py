@@ -57,7 +57,7 @@ class RunningPod:
     placed: bool = True
     """Whether it is scheduled."""
     draining: bool = False
-    """Whether it serves only until it has a successor: it is slow, or its node is cordoned or tainted for removal."""
+    """Whether it serves only until it has a successor: it is slow or being evicted, or its node is draining."""
     stuck: bool = False
     """Whether it is still terminating after its deadline."""
 

@@ -63,6 +63,7 @@ from ensemble_operator.controller.scheduler.demand import (
     describe_default_size,
     find_held_devices,
     find_movable_replicas,
+    find_replicas_of_pods,
     find_replicas_with_predecessor,
     find_scheduled_replicas,
     find_stage_ratios,
@@ -698,6 +699,7 @@ class _SchedulingCycle:
             broken=find_stuck_replicas(held, pods, broken_nodes, faults),
             warm_nodes=memory.update_warm_nodes(pods, history),
             slow=find_slow_replicas(held, pods, faults),
+            evicted=find_replicas_of_pods(held, pods, self._cluster.state.evicted_pods),
             injected=self._pods.injected[record.namespace],
             reached=reached,
             ratios_drifted=ratios_drifted,
@@ -804,7 +806,6 @@ class _SchedulingCycle:
             skipped_gpus=self._explain_skipped_gpus(demand.constraints) if is_on_cpu else None,
             size_note=describe_default_size(demand) if is_on_cpu else None,
             gpu_members=memory.update_gpu_members({}) if demand.spec.devices.kinds is None else {},
-            replaceable=grant.replaceable,
             sharing_note=grant.sharing_note,
             notices=grant.notices,
         )

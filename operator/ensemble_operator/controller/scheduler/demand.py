@@ -132,6 +132,8 @@ class Demand:
     """The nodes on which it last served."""
     slow: frozenset[int] = frozenset()
     """See `MovePolicy.slow`."""
+    evicted: frozenset[int] = frozenset()
+    """See `MovePolicy.evicted`."""
     injected: PodOverhead = NO_OVERHEAD
     """Millicores and bytes that admission adds to a pod in its namespace."""
     reached: tuple[float, ...] = ()
@@ -312,6 +314,7 @@ def build_request(
         movable=movable.for_consolidation,
         yielding=movable.for_waiting_pods if demand.max_surge > 0 else frozenset(),
         slow=demand.slow,
+        evicted=demand.evicted,
     )
     return DeviceRequest(
         key="/".join(demand.key),

@@ -264,6 +264,8 @@ class MovePolicy:
     """Replicas that may move out of the way of a waiting pod."""
     slow: frozenset[int] = frozenset()
     """Replicas that are to be replaced because they are much slower than their siblings."""
+    evicted: frozenset[int] = frozenset()
+    """Replicas that are still planned on the devices of a pod whose eviction was requested."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -287,20 +287,6 @@ def test_pod_is_safe_to_evict_unless_the_spec_objects(fleet, annotations, mark):
     assert pod["metadata"]["annotations"][SAFE_TO_EVICT] == mark
 
 
-@pytest.mark.parametrize(("other_cores", "is_protected"), [(0, False), (10, True)])
-def test_single_replica_in_a_pool_is_protected_in_advance_only_on_a_busy_node(fleet, other_cores, is_protected):
-    pool = {"name": "general", "labels": {"kubernetes.io/os": "linux"}, "cores": 16, "memoryMib": 16384, "maxNodes": 2}
-    cluster = serve(fleet, cores=16)
-    cluster.add_node()
-    fleet.set_pools(pool)
-
-    fleet.add_foreign_pod("node-0", gpus=0, cores=other_cores)
-    fleet.run(10)
-
-    (pod,) = fleet.list_endpoints("model")
-    assert cluster.has_budget(pod) is not is_protected
-
-
 def test_members_column_counts_only_the_members_of_the_spec(fleet):
     serve(fleet, cores=4, members=4)
     fleet.nodes._has_ready_shards = lambda pod: True  # the old pod stays ready with the members that it has

@@ -132,7 +132,7 @@ def test_rolled_back_revision_takes_its_blame_with_it(fleet):
     fleet.run(130)
     assert fleet.get_status("model")["rollout"]["phase"] == "RolledBack"
 
-    assert not list_avoided(fleet) and fleet.api.list_objects("PodDisruptionBudget", "model")
+    assert not list_avoided(fleet)
     fleet.cordon("home")
     fleet.run(30)
     assert fleet.list_serving_nodes("model") == ["spare-0"]
@@ -158,12 +158,15 @@ def test_replacement_that_keeps_failing_releases_the_drain(fleet):
     fleet.add_ensemble("model", **ROLLOUT)
     fleet.run(60)
 
+    (pod,) = fleet.list_endpoints("model")
+
     fleet.cordon("home")
+    assert not fleet.admits_eviction(pod)
     fleet.run(30)
-    assert fleet.api.list_objects("PodDisruptionBudget", "model")
+    assert not fleet.admits_eviction(pod)
     fleet.run(DEADLINE)
 
-    assert not fleet.api.list_objects("PodDisruptionBudget", "model")
+    assert fleet.admits_eviction(pod)
 
 
 def test_error_that_profiling_reports_keeps_no_replica_from_the_node(fleet):

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from ensemble_operator.controller.scheduler.allocation.consolidation import consolidate
-from ensemble_operator.controller.scheduler.allocation.moves import Mover, mark_replaceable
+from ensemble_operator.controller.scheduler.allocation.moves import Mover
 from ensemble_operator.controller.scheduler.allocation.profilers import ProfilerPlacer
 from ensemble_operator.controller.scheduler.allocation.replicas import ReplicaPlacer
 from ensemble_operator.controller.scheduler.allocation.running import claim_held_devices, claim_released_shares
@@ -95,7 +95,6 @@ def allocate(
     for state in serving:
         (mover.rebalance if state.request.constraints.sharing else mover.improve)(state)
     consolidate(mover, serving)
-    mark_replaceable(snapshot, serving)
 
     # 4. PlanOnly ensembles are planned on the rest, and the other profiling pods get it.
     for state in states:

@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
-from ensemble_operator.controller.scheduler.allocation.moves import MAX_UTILIZATION, Mover
+from ensemble_operator.controller.scheduler.allocation.moves import Mover
 from ensemble_operator.controller.scheduler.allocation.state import EnsembleState, Holder
 from ensemble_operator.controller.scheduler.placement import find_fuller_node
 from ensemble_operator.controller.scheduler.request import ReplicaPlacement
 from ensemble_operator.inventory.unpinned import is_unpinned
 
+_MAX_UTILIZATION = 0.5
+"""No node above this utilization is emptied. Cluster Autoscaler's default threshold is the same."""
 _MAX_SOURCES = 32
 """The number of nodes that one cycle tries to empty, which keeps its cost linear in the number of nodes."""
 
@@ -30,7 +32,7 @@ def consolidate(mover: Mover, states: Sequence[EnsembleState]) -> None:
     fullest = sorted(nodes, key=lambda node: (-usage[node], node))
     sources = []
     for position, node in enumerate(fullest):
-        if usage[node] <= MAX_UTILIZATION and node not in pinned:
+        if usage[node] <= _MAX_UTILIZATION and node not in pinned:
             sources.append((position, node))
     for position, source in sources[::-1][:_MAX_SOURCES]:
         targets = [node for node in fullest[:position] if node not in mover.suspect_nodes]

@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 from dataclasses import replace
 
 from ensemble_operator.controller.decision import Notice
 from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
 from ensemble_operator.controller.scheduler.allocation.state import MIN_GAIN, EnsembleState
-from ensemble_operator.controller.scheduler.ledger import DeviceClass, Offer
 from ensemble_operator.controller.scheduler.placement import can_improve, restrict_to_gpus, warm_started
 from ensemble_operator.controller.scheduler.request import DeviceRequest, Replica, ReplicaPlacement
 from ensemble_operator.controller.scheduler.sharing import get_share, has_outgrown, is_alone, place_share
-from ensemble_operator.inventory.builder import KARPENTER_POOL
 from ensemble_operator.inventory.constraints import is_draining
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.unpinned import is_unpinned
 from ensemble_runtime.config import DeviceKind
 
-MAX_UTILIZATION = 0.5
-"""No node above this utilization is emptied. Cluster Autoscaler's default threshold is the same."""
 _NOT_SHARED = "a replica has its own devices: it is too large or too busy for a share, or no shareable GPU has capacity"
 _OVERLOADED = "a replica has outgrown its share or its devices and cannot move: add a GPU, and allow replanning"
 
@@ -57,20 +53,23 @@ class Mover:
     def surge(self, state: EnsembleState) -> None:
         """Move replicas to free devices, within `max_surge`, if they must be replaced.
 
-        That applies if their node drains, an update would stop their pods, or they are slow. An update with one spare
-        device thus proceeds replica by replica: each takes the devices of the previous one.
+        That applies if their node drains, an eviction waits, an update would stop their pods, or they are slow. An
+        update with one spare device thus proceeds replica by replica: each takes the devices of the previous one.
         """
         request = state.request
         in_place, surging = _split_changing_replicas(state)
         draining = self._list_draining_replicas(state)
-        surging -= in_place | draining
-        updated = in_place - draining if request.moves.surge else set()
-        slow = (request.moves.slow & state.kept) - draining - in_place - surging
-        for index in (*sorted(draining), *sorted(updated), *sorted(slow)):
+        leaving = draining | (request.moves.evicted & (state.kept | in_place))
+        surging -= in_place | leaving
+        updated = in_place - leaving if request.moves.surge else set()
+        slow = (request.moves.slow & state.kept) - leaving - in_place - surging
+        for index in (*sorted(leaving), *sorted(updated), *sorted(slow)):
             if len(surging) >= request.moves.max_surge:
                 return
             if index in draining:
                 placed, cause = self._place_required(state, index), "its node is being drained"
+            elif index in leaving:
+                placed, cause = self._place_required(state, index), "its pod is being evicted"
             elif index in updated:
                 placed, cause = self._place_update(state, index), "an update in place would interrupt it"
             else:
@@ -114,6 +113,8 @@ class Mover:
     def _place_successor(self, state: EnsembleState, index: int, avoided: frozenset[str]) -> ReplicaPlacement | None:
         """Return a replica's placement on free devices, with its present cells as far as they suit those."""
         before = state.placed[index]
+        if index in state.request.moves.evicted:  # the cordon or the taint may not have been observed yet
+            avoided |= before.nodes
         request = restrict_to_gpus(state.request, index)
         request = replace(request, avoided_nodes=avoided | self.draining_nodes)
         solve = warm_started(Replica(before.devices, before.running), self.snapshot.solve)
@@ -222,50 +223,3 @@ def _list_dropped_cores(state: EnsembleState, index: int) -> list[Device]:
     dropped_slots = holdings.live_pods.keys() - planned_slots
     cores = [device for device in held.devices if device.kind is DeviceKind.CPU]
     return [device for device in cores if (device.node, device.name) in dropped_slots]
-
-
-def mark_replaceable(snapshot: Snapshot, states: Iterable[EnsembleState]) -> None:
-    """Estimate which single replicas could be replaced elsewhere. `Mover.surge` decides it when the node drains."""
-    offer_counts: dict[int, Counter[Offer]] = {}
-    for state in states:
-        state.is_replaceable = _is_replaceable(snapshot, state, offer_counts)
-
-
-def _is_replaceable(snapshot: Snapshot, state: EnsembleState, offer_counts: dict[int, Counter[Offer]]) -> bool:
-    request = state.request
-    if request.demand.replicas != 1 or not state.placed or not request.moves.max_surge:
-        return False
-    ((index, placed),) = state.placed.items()
-    if _would_block_scale_down(snapshot, placed):
-        return False
-    gpu_only = request.demand.gpu_members.get(index, ())
-    constraints = snapshot.quota.limit(request).constraints
-    offers = snapshot.free.offers(constraints, request.host.pod_millis, request.host.pod_bytes, request.host.gpu_millis)
-    if id(offers) not in offer_counts:  # the ledger shares one mapping between equal requests
-        offer_counts[id(offers)] = Counter(offers.values())
-    others = offer_counts[id(offers)] - Counter(offers[node] for node in placed.nodes if node in offers)
-    kinds = {kind for offer in others for kind, _ in offer}
-    return _can_run_members(request, kinds, gpu_only)
-
-
-def _would_block_scale_down(snapshot: Snapshot, placed: ReplicaPlacement) -> bool:
-    """Return whether a budget that protects a replica in advance would keep a node that should be removed."""
-    for name in placed.nodes:
-        node = snapshot.free.nodes[name]
-        if KARPENTER_POOL in node.labels:
-            return True  # Karpenter never disrupts a node that a budget protects
-        is_underused = node.removable and snapshot.free.get_utilization(name) <= MAX_UTILIZATION
-        if is_underused and is_unpinned(placed.devices):
-            return True  # consolidation leaves this replica to the pool's autoscaler, which may check budgets first
-    return False
-
-
-def _can_run_members(request: DeviceRequest, kinds: set[DeviceClass], gpu_only: Container[str]) -> bool:
-    """Return whether each member has a profile on one of these device classes that it may use."""
-    all_types = {kind.type for kind in kinds}
-    gpu_types = {kind.type for kind in kinds if kind.kind is DeviceKind.GPU}
-    for member in request.members:
-        allowed_types = gpu_types if member.name in gpu_only else all_types
-        if allowed_types.isdisjoint(member.profiles):
-            return False
-    return True

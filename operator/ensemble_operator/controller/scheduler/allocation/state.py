@@ -48,8 +48,6 @@ class Grant:
     """The ensemble that preempted this one."""
     stranded: Mapping[int, Replica] = field(default_factory=dict)
     """Waiting replicas that lost devices, e.g. with a node, and their previous devices."""
-    replaceable: bool = False
-    """Whether the ensemble has a single replica, and another node has a spare device for it."""
     nomination: Nomination | None = None
     sharing_note: str | None = None
     """See `Decision.sharing_note`."""
@@ -89,7 +87,6 @@ class EnsembleState:
     preempted_by: str | None = None
     nomination: Nomination | None = None
     sharing_note: str | None = None
-    is_replaceable: bool = False
     vacated: frozenset[Slot] = frozenset()
     declined_rate: float | None = None
     oversized: dict[int, HostMemoryError] = field(default_factory=dict)
@@ -175,7 +172,6 @@ class EnsembleState:
             waiting=self.waiting,
             preempted_by=self.preempted_by,
             stranded=self.stranded,
-            replaceable=self.is_replaceable,
             nomination=self.nomination,
             sharing_note=self.sharing_note,
             declined_rate=self.declined_rate,
