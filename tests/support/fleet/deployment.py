@@ -8,6 +8,7 @@ import math
 
 from ensemble_operator.controller.kube.client import KubeError
 from support.fleet.cluster import Fleet
+from support.fleet.nodes import is_pinned
 from support.sample_objects import Body
 from support.simulated_cluster import is_available, is_live
 
@@ -31,6 +32,8 @@ class Deployment:
     def apply(self, replicas: int, image: str, memory: str | None) -> None:
         spec = copy.deepcopy(self._pod["spec"])
         del spec["nodeName"]
+        if is_pinned(self._pod):
+            del spec["affinity"]
         container = spec["containers"][0]
         container["image"] = image
         if memory is not None:

@@ -1,7 +1,9 @@
-"""Gives one random history to an ensemble on CPUs and to a Deployment of the same pod, each in a cluster of its own.
+"""Gives one random history to an ensemble and to a Deployment of the same pod, each in a cluster of its own.
 
 Each step sets up obstacles, makes one change, and waits for the result. It then removes the obstacles, and undoes an
 edit that has not completed on both sides, so that the next step begins with equal specs.
+
+An eviction must do better than a Deployment's: it leaves no gap while another node has capacity, and it always ends.
 """
 
 from __future__ import annotations
@@ -12,17 +14,21 @@ import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
+from ensemble_operator.manifests.labels import parse_devices
 from support.fleet.cluster import Fleet
 from support.fleet.deployment import Deployment
-from support.fleet.hardware import Model
+from support.fleet.hardware import A100, Model
 from support.fleet.invariants import InvariantError
 from support.fleet.managed import ManagedCluster
-from support.fleet.nodes import MISTYPED_IMAGE, get_amount
+from support.fleet.nodes import MISTYPED_IMAGE, get_amount, is_pinned
 from support.sample_objects import Body
 from support.simulated_cluster import get_image
 from support.testbed.scale_down import CLUSTER_AUTOSCALER, KARPENTER, ScaleDownRules
 
 NAME = "model"
+PLAIN_SEEDS = frozenset({*range(7, 13), 28, 37, 52, 61, 100, 105, 435, 577})
+"""These have found faults on CPU nodes without admission, and keep those histories."""
+_EVICTIONS = ("evict", "drain", "expire")
 _STEPS = 4
 _ROUND_SECONDS = 10
 _MAX_ROUNDS = 300
@@ -58,6 +64,13 @@ class Setting:
     node_cores: int
     pod_cores: int
     rollout: Body
+    node_gpus: int = 0
+    """If the nodes have GPUs, each pod takes one."""
+    is_karpenter_pool: bool = False
+    """Whether a fixed number of GPU nodes belongs to Karpenter."""
+    spare_nodes: int = 0
+    forbidden_nodes: int = 0
+    """The nodes from which a selector that admission adds keeps the pods."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +84,8 @@ class Step:
     download_seconds: int
     restart_round: int
     """The round in which the operator restarts."""
+    outage: str | None = None
+    """Where the device plugin is down: on "all" nodes, or on the "home" of the oldest pod."""
 
 
 @dataclass(frozen=True)
@@ -78,6 +93,11 @@ class Result:
     has_gap: bool
     endpoints: int
     is_updated: bool
+    is_blocked: bool = False
+    """Whether the evictions of the step have timed out."""
+    drained_pods: int = 0
+    could_move: bool = False
+    """Whether a replacement for the oldest pod could start on another node."""
 
 
 class _Side:
@@ -86,8 +106,13 @@ class _Side:
     def __init__(self, fleet: Fleet, setting: Setting) -> None:
         self.fleet = fleet
         self.setting = setting
-        self.cluster = ManagedCluster(fleet, setting.node_cores, setting.rules, setting.node_seconds)
-        for _ in range(1 if setting.rules else math.ceil(4 / (setting.node_cores // setting.pod_cores))):
+        self.cluster = ManagedCluster(fleet, setting.node_cores, setting.rules, setting.node_seconds, setting.node_gpus)
+        if setting.is_karpenter_pool:
+            self.cluster.node_labels = KARPENTER.node_labels
+        if setting.forbidden_nodes:
+            self.cluster.confine(setting.forbidden_nodes)
+        pods_per_node = setting.node_gpus or setting.node_cores // setting.pod_cores
+        for _ in range(1 if setting.rules else math.ceil(4 / pods_per_node) + setting.spare_nodes):
             self.cluster.add_node()
 
     def apply(self, spec: Spec) -> None:
@@ -105,24 +130,39 @@ class _Side:
         self.cluster.download_seconds = step.download_seconds
         if step.are_nodes_full:
             self.cluster.fill_nodes()
-        millis = self.fleet.sum_requests(NAME, "cpu") + 1000 * self.setting.pod_cores * step.spare_pods
+        oldest = self.list_endpoints()[0]
+        home = oldest["spec"]["nodeName"]
+        millis = self.fleet.sum_requests(NAME, "cpu") + get_amount(oldest, "cpu") * step.spare_pods
         if step.limit == "quota":
             self.fleet.set_host_quota(NAME, cpu=millis)
         elif step.limit == "queue":
             self.cluster.queue_millis = millis
+        if step.outage is not None:
+            for node in self.cluster.list_nodes() if step.outage == "all" else [home]:
+                self.fleet.set_device_plugin(node, is_down=True)
+            self.run_round(restarts=False)
 
-        oldest = self.list_endpoints()[0]
+        if step.change not in _EVICTIONS:
+            self.apply(step.spec)
+            return self._wait(step.spec, step.restart_round)
+        may_surge = self.setting.rollout.get("maxSurge") != 0 and (step.limit is None or step.spare_pods > 0)
+        could_move = may_surge and self.cluster.has_capacity_elsewhere(oldest)
+        neighbors = [pod for pod in self.list_endpoints() if pod["spec"]["nodeName"] == home]
+        drained_pods = 1 if step.change == "evict" else len(neighbors)
         if step.change == "evict":
             self.cluster.evict(oldest)
         elif step.change == "drain":
-            self.cluster.drain(oldest["spec"]["nodeName"])
+            self.cluster.drain(home)
         else:
-            self.apply(step.spec)
-        return self._wait(step.spec, step.restart_round)
+            self.cluster.expire(home)
+        result = self._wait(step.spec, step.restart_round)
+        return replace(result, is_blocked=self.cluster.has_timed_out, drained_pods=drained_pods, could_move=could_move)
 
     def recover(self, spec: Spec) -> Result:
         """Remove the obstacles, and let the autoscaler remove nodes once the workload has this spec."""
         self.cluster.remove_other_teams()
+        for node in self.cluster.list_nodes():
+            self.fleet.set_device_plugin(node, is_down=False)
         self.cluster.download_seconds = 0
         self.cluster.queue_millis = math.inf
         self.fleet.set_host_quota(NAME, cpu=1_000_000)
@@ -159,7 +199,13 @@ class _EnsembleSide(_Side):
         models = [Model(f"fold-{index}", 100) for index in range(setting.pod_cores)]
         for model in models:
             fleet.add_profile(NAME, model, "cpu-1", 50)
-        fleet.add_ensemble(NAME, *models, profiled=(), devices={"kinds": ["CPU"]}, rollout=setting.rollout)
+        devices = {"kinds": ["GPU"], "max": 1} if setting.node_gpus else {"kinds": ["CPU"]}
+        fleet.add_ensemble(NAME, *models, profiled=(A100,), devices=devices, rollout=setting.rollout)
+
+    def has_tried_forbidden_node(self) -> bool:
+        pinned = filter(is_pinned, self.fleet.api.created_pods)
+        nodes = {device.node for pod in pinned for device in parse_devices(pod["metadata"].get("annotations", {}))}
+        return not nodes.isdisjoint(self.cluster.forbidden_nodes)
 
     def apply(self, spec: Spec) -> None:
         resources = spec.memory and {"requests": {"memory": spec.memory}}
@@ -218,8 +264,34 @@ def _draw_step(draw: random.Random, spec: Spec, number: int) -> Step:
     )
 
 
+def _vary_setting(draw: random.Random, setting: Setting) -> Setting:
+    setting = replace(setting, spare_nodes=draw.randint(0, 1), forbidden_nodes=draw.choice((0, 0, 3)))
+    if draw.random() < 0.5:
+        return setting
+    # An autoscaler adds GPU nodes only to a declared pool, for which a Deployment has no equivalent.
+    return replace(
+        setting, rules=None, node_cores=16, node_gpus=draw.randint(1, 2), is_karpenter_pool=setting.rules is not None
+    )
+
+
+def _vary_step(draw: random.Random, step: Step, spec: Spec, setting: Setting) -> Step:
+    if draw.random() < 0.2:
+        step = replace(step, change=draw.choice(("drain", "expire", "expire")), spec=spec, are_nodes_full=False)
+    if setting.node_gpus and draw.random() < 0.4:
+        step = replace(step, outage=draw.choice(("all", "home")))
+    return step
+
+
 def _compare(ours: Result, theirs: Result, *, may_trade_gap: bool) -> Iterator[str]:
     """Yield the invariants that the ensemble violates."""
+    if ours.has_gap and ours.could_move:
+        yield "an eviction leaves a gap"
+    if ours.is_blocked:
+        yield "an eviction stays blocked"
+    if theirs.is_blocked:
+        return  # its budget keeps the node for ever, which an ensemble's may not
+    if ours.drained_pods > theirs.drained_pods and not theirs.is_updated:
+        return  # it had more pods on the node, and the others have no capacity for them
     has_gained_update = may_trade_gap and ours.is_updated and not theirs.is_updated
     if ours.has_gap and not theirs.has_gap and not has_gained_update:
         yield "less available than a Deployment"
@@ -233,16 +305,22 @@ def compare_with_deployment(fleet: Fleet, seed: int, log: Callable[[str], None])
     """Run the history of a seed, and return the violations of its first step that has any."""
     draw = random.Random(seed)
     setting = _draw_setting(draw)
+    variation = None if seed in PLAIN_SEEDS else random.Random(f"variation {seed}")
+    if variation is not None:
+        setting = _vary_setting(variation, setting)
     spec = Spec(draw.choice((1, 1, 2, 4)))
     log(f"{setting}, {spec}")
     ours = _EnsembleSide(fleet, setting)
-    ours.recover(spec)
+    if not ours.recover(spec).is_updated:
+        return [InvariantError("less updated than a Deployment", "at the start")]
     with asyncio.Runner() as runner:
         theirs = _DeploymentSide(Fleet(runner), setting, ours.list_endpoints()[0])
     assert theirs.recover(spec).is_updated
 
     for number in range(1, _STEPS + 1):
         step = _draw_step(draw, spec, number)
+        if variation is not None:
+            step = _vary_step(variation, step, spec, setting)
         log(f"{fleet.api.seconds:6g} s: {step}")
         results = ours.take(step), theirs.take(step)
         # Unless the spec has `maxUnavailable`, an update that cannot surge stops a replica, and a Deployment hangs.
@@ -257,6 +335,8 @@ def compare_with_deployment(fleet: Fleet, seed: int, log: Callable[[str], None])
         log(f"{fleet.api.seconds:6g} s: {recovered}, with {nodes} nodes")
         if nodes[0] > nodes[1]:
             violated.append("more nodes than a Deployment")
+        if ours.has_tried_forbidden_node():
+            violated.append("a pod is pinned to a forbidden node")
         if violated:
             return [InvariantError(invariant, f"in step {number}, {step}") for invariant in violated]
     return []

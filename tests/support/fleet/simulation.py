@@ -313,7 +313,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=60.0, help="stop after this time")
     parser.add_argument("--verbose", action="store_true", help="print the steps and the operator's log")
     parser.add_argument("--ordinary", action="store_true", help="simulate small nodes, quotas and mistaken edits")
-    parser.add_argument("--differential", action="store_true", help="compare a CPU ensemble with a Deployment")
+    parser.add_argument("--differential", action="store_true", help="compare an ensemble with a Deployment")
     options = parser.parse_args()
     threadpool_limits(1)  # as in the operator; on a busy machine, BLAS threads make planning many times slower
     if options.verbose:

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from support.fleet.differential import PLAIN_SEEDS
 from support.fleet.harmful_histories import HISTORIES, run_history
 from support.fleet.ordinary import FIXED_HISTORIES, run_fixed_history
 from support.fleet.simulation import simulate
@@ -20,8 +21,18 @@ RELEASE_WITH_FINDINGS = "5f9acb54"
 RELEASE_THAT_DID_HARM = "f7ceee30"
 RELEASE_WORSE_THAN_A_DEPLOYMENT = "91e13555"
 RELEASE_THAT_PREDICTED_CPU_PLACEMENT = "72232c88"
-DIFFERENTIAL_SEEDS = sorted({*range(FIRST_SEED, FIRST_SEED + 10), 28, 37, 52, 61, 100, 105, 435, 577})
-"""Those beyond the first ten have found faults."""
+RELEASE_WITH_GAPS = "ce7b9f9c"
+GPU_FAULTS = {
+    224: "a pod is pinned to a forbidden node",
+    290: "an eviction leaves a gap",
+    1466: "less available than a Deployment",  # an update while the device plugin is down
+    2355: "an eviction stays blocked",
+}
+"""By seed, what that release violates on GPU nodes."""
+DIFFERENTIAL_SEEDS = sorted(
+    {*range(FIRST_SEED, FIRST_SEED + 6), *PLAIN_SEEDS, *GPU_FAULTS, 1042, 1050, 5003, 6077, 6126}
+)
+"""The numbered ones have found faults too."""
 PREEMPTION_HISTORY = """
 from support.fleet.cluster import simulate_fleet
 from support.fleet.hardware import A100
@@ -74,7 +85,7 @@ def test_invariants_of_an_ordinary_cluster_fire_on_an_earlier_release(tmp_path):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("seed", DIFFERENTIAL_SEEDS)
-def test_cpu_ensemble_is_no_worse_than_a_deployment(seed):
+def test_ensemble_is_no_worse_than_a_deployment(seed):
     assert simulate(seed, is_differential=True) == []
 
 
@@ -99,6 +110,18 @@ def test_comparison_with_a_deployment_fails_on_an_earlier_release(tmp_path):
         "less updated than a Deployment",
         "more nodes than a Deployment",
     }, run.stdout + run.stderr
+
+
+@pytest.mark.lengthy
+def test_outages_admission_and_evictions_fail_on_an_earlier_release(tmp_path):
+    program = (
+        "from support.fleet.simulation import simulate\n"
+        f"for seed in {list(GPU_FAULTS)}: print(simulate(seed, is_differential=True)[0].invariant)"
+    )
+
+    run = run_with_earlier_release(tmp_path, "-c", program, release=RELEASE_WITH_GAPS)
+
+    assert run.stdout.splitlines() == list(GPU_FAULTS.values()), run.stdout + run.stderr
 
 
 @pytest.mark.slow
