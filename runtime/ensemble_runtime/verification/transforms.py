@@ -36,7 +36,6 @@ logger = logging.getLogger(__name__)
 
 _RUN_SECONDS = 30.0
 """No further request starts after this time."""
-_MODEL = "model"
 _PREPROCESSING = "the preprocessing"
 _REMEDY = (
     "it may depend on a package's version, a file, the environment or the time; restore those, or remove "
@@ -123,9 +122,7 @@ class TransformCheck:
         for paired in self._own_outputs.values():
             comparison = paired.compare(tolerances.FP32)
             if comparison.is_mismatch:
-                mismatches.append(
-                    StepMismatch.from_comparison(f"{_MODEL} '{paired.name}'", comparison, reads_clock=False)
-                )
+                mismatches.append(StepMismatch.from_comparison(f"model '{paired.name}'", comparison, reads_clock=False))
         for paired in self._results.values():
             comparison = paired.compare(self._result_tolerance)
             if comparison.is_mismatch:
@@ -195,7 +192,12 @@ def check_transforms(
         logger.warning("the transforms are unverified: their files or settings have changed since the samples")
         return False
 
-    check = TransformCheck(chain, samples.provenance.clock, runs_own_methods=runs_own_methods)
+    clock = samples.provenance.clock
+    options = find_functions_options(config)
+    reads_external_paths = options is not None and bool(options.external_paths)
+    if reads_external_paths:  # another job may update them, so they change with the time as the clock does
+        clock = ClockUse(tuple(spec.name for spec in chain.row_signature.inputs), clock.members, results=True)
+    check = TransformCheck(chain, clock, runs_own_methods=runs_own_methods)
     seconds = min(_RUN_SECONDS, config.serving.startup_timeout_ms / 1000 / 4)
     deadline = time.monotonic() + seconds
     cpu_deadline = math.inf
@@ -208,21 +210,16 @@ def check_transforms(
             cpu_deadline = min(cpu_deadline, time.process_time() + cpu_seconds)
         if time.monotonic() > deadline or time.process_time() > cpu_deadline:
             break
-    _report(check, config)
+    _report(check, "`externalPaths`" if reads_external_paths else "the clock")
     return check.checked_records > 0
 
 
-def _report(check: TransformCheck, config: RuntimeConfig) -> None:
+def _report(check: TransformCheck, changing_source: str) -> None:
     mismatches = check.list_mismatches()
-    options = find_functions_options(config)
-    reads_external_paths = options is not None and bool(options.external_paths)
     for mismatch in mismatches:
-        if reads_external_paths and not mismatch.step.startswith(_MODEL):  # another job may have updated them
-            logger.warning("%s reads `externalPaths`, and is unverified: %s", mismatch.step, mismatch.cause)
-            continue
         if not mismatch.reads_clock:
             raise VerificationError(f"{mismatch}; {_REMEDY}")
-        logger.warning("%s", mismatch)
+        logger.warning("%s reads %s, and is unverified: %s", mismatch.step, changing_source, mismatch.cause)
     if not check.checked_records:
         logger.warning("the transforms are unverified: the samples file has no rows that fit the manifest")
     elif not mismatches:
