@@ -29,6 +29,7 @@ from ensemble_runtime.config.transforms.spec import (
 )
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.functions.layout import LAYOUT_FILE, EnsembleLayout
+from ensemble_runtime.shm.transform_link import EXIT_SECONDS
 from ensemble_runtime.tables.json_values import JsonText
 from ensemblectl.client.files import to_object_array
 from ensemblectl.client.inference import ITEM_NUMBER, InferenceResult
@@ -174,7 +175,12 @@ class DirectRunner:
         self._connection = self._process.enter_context(Connection(ours.detach()))
         with theirs:
             subcommand = start_subcommand(
-                FRAMES, self._request, output=theirs.fileno(), log=log.descriptor, variables=self._variables
+                FRAMES,
+                self._request,
+                output=theirs.fileno(),
+                log=log.descriptor,
+                variables=self._variables,
+                stop_seconds=EXIT_SECONDS,
             )
             self._process.enter_context(subcommand)
         try:

@@ -9,6 +9,7 @@ import gc
 import json
 import os
 import secrets
+import signal
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
@@ -65,10 +66,12 @@ def serve_frames(request: FramesRequest, cache: Path) -> int:
     with suppress(EnsembleError), release_root_logger():  # the server then reports the cause
         function = _load_function(request, cache, lifetime)
     gc.freeze()
-    with suppress(EOFError, ConnectionError):
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # `score` sends it after the last call
+    with suppress(EOFError, ConnectionError, KeyboardInterrupt):
         connection.send(function is not None)
         while function is not None:
             connection.send(_run_call(function, connection.recv()))
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     lifetime.end(PENDING_WORK_SECONDS)
     return 0
 

@@ -29,8 +29,8 @@ def list_stored(folder):
         return {file["path"].rpartition("/")[2] for file in json.loads(archive.read("index.json"))["files"]}
 
 
-def write_project(tmp_path, source, files):
-    project = Project(tmp_path / "project", {"PYTHONPYCACHEPREFIX": str(tmp_path / "bytecode")})
+def write_project(tmp_path, source, files, *, has_prefix=False):
+    project = Project(tmp_path / "project", {"PYTHONPYCACHEPREFIX": str(tmp_path / "bytecode")} if has_prefix else {})
     project.write({"infer.py": source, **files})
     project.write_records("records.jsonl", SAMPLE)
     return project
@@ -55,7 +55,9 @@ def test_files_that_records_read_again_stay_in_place_unless_they_are_included(tm
         """
     files = {"limit.txt": "7", "stolen.txt": "card-1", "rate.txt": "2", "frozen.txt": "old"}
     owners = {f"../owners/card-{row}.txt": f"owner {row}" for row in range(5)}
-    project = write_project(tmp_path, source, {f"../shared/{name}": text for name, text in files.items()} | owners)
+    project = write_project(
+        tmp_path, source, {f"../shared/{name}": text for name, text in files.items()} | owners, has_prefix=True
+    )
     project.predict(SAMPLE[:1])  # it leaves bytecode below the prefix
     folder = tmp_path / "saved"
     report = project.save(folder, "--include", shared / "frozen.txt")
@@ -154,6 +156,28 @@ def test_workers_keep_every_write_and_the_checks_of_save_reach_no_real_file(tmp_
     done = project.run("-P", "-m", "ensemblectl", "up", manifest, "--port", find_free_port("127.0.0.1"))
     assert done.returncode != 0
     assert f"{books}/" in done.stderr
+
+
+def test_score_ends_a_vectorized_function_regularly(tmp_path):
+    source = """
+        import atexit
+
+        def say_goodbye():
+            with open("ended.txt", "a") as file:
+                print("ended", file=file)
+
+        def predict(records):
+            if {"card": "last"} in records:
+                atexit.register(say_goodbye)
+            return [len(record["card"]) for record in records]
+        """
+    project = write_project(tmp_path, source, {"cards.csv": "card\nfirst\nlast\n"})
+    project.save(tmp_path / "saved", "--batched", "--no-verify")
+    done = project.run(
+        "-P", "-m", "ensemblectl", "score", "../saved/ensemble.yaml", "--data", "cards.csv", "--out", "out"
+    )
+    assert done.returncode == 0, done.stderr
+    assert (tmp_path / "saved/written/ended.txt").read_text() == "ended\n"
 
 
 @pytest.mark.slow
