@@ -118,6 +118,8 @@ placementPolicy:
   secrets: []
   # Namespaces in which they may refer to any Secret of that namespace. A * matches any text.
   secretNamespaces: []
+  # PersistentVolumeClaims that volumes may write to. A * matches any text.
+  writableClaims: []
 
 # Defaults of all ensembles. Changing them restarts no pod, so they reach only new ones.
 ensembleDefaults:

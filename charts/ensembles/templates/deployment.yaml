@@ -81,6 +81,8 @@ spec:
               value: {{ join "," (.Values.placementPolicy).secrets | quote }}
             - name: ENSEMBLES_PLACEMENT_SECRET_NAMESPACES
               value: {{ join "," (.Values.placementPolicy).secretNamespaces | quote }}
+            - name: ENSEMBLES_PLACEMENT_WRITABLE_CLAIMS
+              value: {{ join "," (.Values.placementPolicy).writableClaims | quote }}
             - name: ENSEMBLES_ENSEMBLE_DEFAULTS
               value: {{ if .Values.ensembleDefaults | default dict | values | compact }}{{ toJson .Values.ensembleDefaults | quote }}{{ else }}""{{ end }}
             - name: ENSEMBLES_RUNTIME_CA_CERTIFICATES

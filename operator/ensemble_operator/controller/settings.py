@@ -136,6 +136,7 @@ class Settings(BaseModel):
     placement_secret_namespaces: str = Field(
         "", description="Comma-separated namespaces in which they may use any Secret of that namespace."
     )
+    placement_writable_claims: str = Field("", description="Comma-separated claims that its volumes may write to.")
     ensemble_defaults: Json[EnsembleDefaults] | None = Field(
         None, description="The labels, annotations, tolerations and runtimeClassName of all ensembles, in JSON."
     )

@@ -26,7 +26,7 @@ _ALLOWED_FOLDERS = ("/data", "/mnt")
 
 @dataclass(frozen=True, slots=True)
 class TenantPolicy:
-    """The administrator's limits. Namespaces, variables and Secrets are names, in which `*` matches any text."""
+    """The administrator's limits. Namespaces, variables, Secrets and claims are names, in which `*` matches any text."""
 
     custom_code_namespaces: tuple[str, ...] = ()
     allow_pickle: bool = True
@@ -37,6 +37,7 @@ class TenantPolicy:
     secrets: tuple[str, ...] = ()
     secret_namespaces: tuple[str, ...] = ()
     """The namespaces whose ensembles may use any of their Secrets."""
+    writable_claims: tuple[str, ...] = ()
 
     @classmethod
     def from_settings(cls, settings: Settings) -> TenantPolicy:
@@ -49,11 +50,12 @@ class TenantPolicy:
             folders=split_list(settings.placement_mount_paths),
             secrets=split_list(settings.placement_secrets),
             secret_namespaces=split_list(settings.placement_secret_namespaces),
+            writable_claims=split_list(settings.placement_writable_claims),
         )
 
     def find_violation(self, namespace: str, spec: EnsembleSpec) -> Blocker | None:
         """Return why a spec may get no pods in a namespace, or None if it is allowed."""
-        messages = list(self._check_secrets(namespace, spec))
+        messages = [*self._check_secrets(namespace, spec), *self._check_claims(spec.placement)]
         # An author who may choose the image can already set any variable and add any file.
         if not _is_listed(namespace, self.custom_code_namespaces):
             fields = spec.custom_code_fields + (() if self.allow_pickle else spec.pickle_fields)
@@ -74,6 +76,16 @@ class TenantPolicy:
             path = PurePosixPath(mount.mount_path)
             if not any(map(path.is_relative_to, _ALLOWED_FOLDERS + self.folders)):
                 yield f"volumeMounts[{i}].mountPath: {_explain_unlisted(mount.mount_path, 'mountPaths')}"
+
+    def _check_claims(self, placement: Placement) -> Iterator[str]:
+        """Any claim may be read. One that is written could hold the models or the data of other workloads."""
+        for i, volume in enumerate(placement.volumes or ()):
+            claim = volume.persistent_volume_claim
+            if claim is None or not claim.is_writable:
+                continue
+            if not _is_listed(claim.claim_name, self.writable_claims):
+                field = f"volumes[{i}].persistentVolumeClaim, with `readOnly: false`"
+                yield f"{field}: {_explain_unlisted(claim.claim_name, 'writableClaims')}"
 
     def _check_secrets(self, namespace: str, spec: EnsembleSpec) -> Iterator[str]:
         for field, secret in _list_secrets(spec.placement):

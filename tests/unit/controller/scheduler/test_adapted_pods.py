@@ -117,6 +117,7 @@ def test_all_our_variables_and_mounts_are_reserved() -> None:
         (mount("/database"), {"folders": ("/database",)}),
         (mount("/usr/local/nvidia/lib"), {"custom_code_namespaces": ("t*",)}),
         (mount("/data", secret={"secretName": "s"}), {"secrets": ("s",)}),
+        (mount("/data", persistentVolumeClaim={"claimName": "books", "readOnly": False}), {"writable_claims": ("b*",)}),
         (set_variable("TZ", valueFrom={"secretKeyRef": {"name": "s", "key": "k"}}), {"secrets": ("s",)}),
         (set_variable("TZ", valueFrom={"secretKeyRef": {"name": "s", "key": "k"}}), {"secret_namespaces": ("te*",)}),
     ],
@@ -141,6 +142,8 @@ def test_secrets_and_code_are_allowed_separately() -> None:
     spec = adapt(set_variable("LD_PRELOAD", valueFrom=reference)).spec
     assert "env[0].name" in TenantPolicy(secret_namespaces=("team",)).find_violation("team", spec).message
     assert "secretNamespaces" in TenantPolicy(custom_code_namespaces=("team",)).find_violation("team", spec).message
+    spec = adapt(mount("/data", persistentVolumeClaim={"claimName": "books", "readOnly": False})).spec
+    assert "writableClaims" in TenantPolicy(custom_code_namespaces=("team",)).find_violation("team", spec).message
 
 
 def test_scoring_job_gets_the_common_metadata_and_the_defaults() -> None:
