@@ -28,7 +28,8 @@ def run_stored_check(manifest: Manifest) -> str:
     """
     spec = manifest.ensemble.spec
     options = find_functions_options(spec)
-    for path in options.external_paths if options else ():
+    external_paths = options.external_paths if options else ()
+    for path in external_paths:
         if not Path(path).exists():
             return f"was not started, because only a pod has {path}"
     saved = read_current_results(spec)

@@ -63,7 +63,8 @@ def _check_written_path(
     """A pod's root is read-only, so a live function that names an absolute path cannot do without a volume."""
     is_absolute = path.startswith("/")
     has_temporary_place = is_project or not is_absolute
-    if _is_mounted(path if is_absolute else folder, mounts) or (may_lose and has_temporary_place):
+    is_kept = _is_mounted(path if is_absolute else folder, mounts)
+    if is_kept or (may_lose and has_temporary_place):
         return
     place = "there" if is_absolute else f"at {folder or '/data'}"
     statement = "pass --discard-writes" if has_temporary_place else "an emptyDir"

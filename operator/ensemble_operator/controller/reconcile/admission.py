@@ -136,7 +136,8 @@ class AdmissionProber:
         if is_due:
             ensemble.started = now
             ensemble.due = math.inf
-        return [probe for key, probe in ensemble.probes.items() if is_due or key not in known]
+            return list(ensemble.probes.values())
+        return [probe for key, probe in ensemble.probes.items() if key not in known]
 
     async def _run_probe(self, probe: _Probe) -> None:
         context = self._context

@@ -11,6 +11,7 @@ import math
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from io import BytesIO, StringIO
+from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -70,7 +71,7 @@ def describe_record(config: RuntimeConfig) -> dict[str, Any]:
 
 
 def _list_key_names(inputs: Sequence[TensorSpec]) -> list[str]:
-    return order_columns(inputs) or [name for spec in inputs for name in list_record_keys(spec)]
+    return order_columns(inputs) or list(chain.from_iterable(map(list_record_keys, inputs)))
 
 
 def _list_keys(spec: ItemSpec, config: RuntimeConfig) -> Iterator[_Key]:
@@ -179,7 +180,8 @@ def _read_csv(text: str, inputs: Sequence[ItemSpec], warn: Warn) -> Record:
     keys = {column: name for name, column in find_columns(names, record).items()}
     if not keys:
         raise DataError(f"{_SOURCE}: no column has the name of a key, such as '{names[0]}'; add a header line")
-    json_keys = {name for spec in inputs if spec.is_json for name in list_record_keys(spec)}
+    json_inputs = [spec for spec in inputs if spec.is_json]
+    json_keys = set(chain.from_iterable(map(list_record_keys, json_inputs)))
     named = {keys.get(column, column): value for column, value in record.items()}
     for name in json_keys.intersection(named):
         with suppress(TypeError, ValueError, RecursionError):  # the cell is a plain value
