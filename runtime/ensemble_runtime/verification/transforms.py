@@ -193,8 +193,7 @@ def check_transforms(
         return False
 
     clock = samples.provenance.clock
-    options = find_functions_options(config)
-    reads_external_paths = options is not None and bool(options.external_paths)
+    reads_external_paths = _has_external_paths(config)
     if reads_external_paths:  # another job may update them, so they change with the time as the clock does
         clock = ClockUse(tuple(spec.name for spec in chain.row_signature.inputs), clock.members, results=True)
     check = TransformCheck(chain, clock, runs_own_methods=runs_own_methods)
@@ -212,6 +211,11 @@ def check_transforms(
             break
     _report(check, "`externalPaths`" if reads_external_paths else "the clock")
     return check.checked_records > 0
+
+
+def _has_external_paths(config: RuntimeConfig) -> bool:
+    options = find_functions_options(config)
+    return options is not None and bool(options.external_paths)
 
 
 def _report(check: TransformCheck, changing_source: str) -> None:

@@ -26,7 +26,7 @@ _ALLOWED_FOLDERS = ("/data", "/mnt")
 
 @dataclass(frozen=True, slots=True)
 class TenantPolicy:
-    """The administrator's limits. Namespaces, variables, Secrets and claims are names, in which `*` matches any text."""
+    """The administrator's limits. In the name of a namespace, variable, Secret or claim, `*` matches any text."""
 
     custom_code_namespaces: tuple[str, ...] = ()
     allow_pickle: bool = True
