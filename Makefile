@@ -244,6 +244,9 @@ bench-saved-optimized: $(DEV_READY) ## Three saved image classifiers after `opti
 bench-breadth: $(DEV_READY) ## Ordinary ensembles with default settings, compared with the same objects behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.breadth $(ARGS)
 
+bench-functions: $(DEV_READY) ## Saved functions on their first start, compared with the same functions behind mosec (needs wrk)
+	$(BIN)/python -m benchmarks.workloads.functions $(ARGS)
+
 bench-neural-projects: $(DEV_READY) ## Six neural projects after `ensemblectl save`, compared with their own code behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.neural_projects $(ARGS)
 

@@ -58,6 +58,7 @@ from benchmarks.workloads.breadth_models import (
 from benchmarks.workloads.breadth_onnx import ConvertedPipelines
 from benchmarks.workloads.breadth_projects import PROJECT_WORKLOADS
 
+ALL_WORKLOADS: Sequence[Workload | FunctionWorkload] = (*WORKLOADS, *FUNCTION_WORKLOADS, *PROJECT_WORKLOADS)
 WARM_SECONDS = 2
 TRIAL_SECONDS = 1.5
 TRIAL_WARM_SECONDS = 0.5
@@ -342,9 +343,9 @@ def measure_start(case: Case, mosec: Running, seconds: float, starts: Starts) ->
         require_engine_calls(f"http://127.0.0.1:{port}", case.manifest)
 
 
-def measure_starts(case: Case, mosec: Running, effort: Effort) -> dict[str, Starts]:
+def measure_starts(case: Case, mosec: Running, kinds: Sequence[str], effort: Effort) -> dict[str, Starts]:
     """Measure each start between two runs of mosec, which never overlap with our server's background work."""
-    measured = {FIRST_START: Starts(), RESTART: Starts()}
+    measured = {kind: Starts() for kind in kinds}
     before = measure_peer(mosec, effort.seconds)
     for _ in range(effort.rounds):
         with fresh_profiles():
@@ -358,14 +359,18 @@ def measure_starts(case: Case, mosec: Running, effort: Effort) -> dict[str, Star
 
 
 def compare_with_mosec(
-    workload: Workload | FunctionWorkload, models: Path, installation: Mapping[str, str], effort: Effort
+    workload: Workload | FunctionWorkload,
+    models: Path,
+    installation: Mapping[str, str],
+    kinds: Sequence[str],
+    effort: Effort,
 ) -> list[Comparison]:
-    """Measure one ensemble at a first start and at a restart."""
+    """Measure one ensemble at each kind of start."""
     case = provide_case(workload, models)
     effort = replace(effort, seconds=max(effort.seconds, workload.min_seconds))
     with ExitStack() as servers:
         peer, mosec = start_best_peer(case, installation, servers)
-        measured = measure_starts(case, mosec, effort)
+        measured = measure_starts(case, mosec, kinds, effort)
 
     is_function = isinstance(workload, FunctionWorkload)
     comparisons = []
@@ -436,9 +441,11 @@ def describe_method(workloads: Sequence[Workload | FunctionWorkload], effort: Ef
     )
 
 
-def select_workloads() -> list[Workload | FunctionWorkload]:
+def select_workloads(
+    candidates: Sequence[Workload | FunctionWorkload] = ALL_WORKLOADS,
+) -> list[Workload | FunctionWorkload]:
     """Return the ensembles that the variable ONLY names, or all."""
-    workloads = {workload.name: workload for workload in (*WORKLOADS, *FUNCTION_WORKLOADS, *PROJECT_WORKLOADS)}
+    workloads = {workload.name: workload for workload in candidates}
     only = os.environ.get("ONLY")
     names = only.split(",") if only else list(workloads)
     if not set(names) <= set(workloads):
@@ -448,16 +455,21 @@ def select_workloads() -> list[Workload | FunctionWorkload]:
 
 def measure_breadth(effort: Effort) -> Report:
     """Measure the selected ensembles."""
-    workloads = select_workloads()
+    return measure_workloads(select_workloads(), (FIRST_START, RESTART), effort)
+
+
+def measure_workloads(workloads: Sequence[Workload | FunctionWorkload], kinds: Sequence[str], effort: Effort) -> Report:
+    """Measure some ensembles at each kind of start."""
     comparisons = []
     with install_for_all_sides(PYOD), install_mosec() as installation, tempfile.TemporaryDirectory() as scratch:
         models = Path(os.environ.get("MODELS") or scratch).resolve()
         for workload in workloads:
-            comparisons += compare_with_mosec(workload, models, installation, effort)
+            comparisons += compare_with_mosec(workload, models, installation, kinds, effort)
     rows = [comparison.row for comparison in comparisons]
     functions = [comparison for comparison in comparisons if comparison.is_function]
-    for start in (FIRST_START, RESTART):
-        rows += summarize_ratios(comparisons, "ensembles", start)
+    for start in kinds:
+        if len(functions) < len(comparisons):
+            rows += summarize_ratios(comparisons, "ensembles", start)
         rows += summarize_ratios(functions, "functions", start)
     return Report(describe_method(workloads, effort), HEADER, rows)
 
