@@ -17,7 +17,7 @@ EXTRAS = {
     "cli": ("kubernetes", "matplotlib", "packaging", "rich", "ruamel", "scipy", "typer", "yaml"),
     "data": ("pandas", "pyarrow"),
     "oci": ("requests",),
-    "operator": ("kopf",),
+    "operator": ("cryptography", "kopf"),
     "grpc": ("google", "grpc", "grpc_reflection"),
     "otel": ("opentelemetry",),
     "runtime": (

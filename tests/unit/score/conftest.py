@@ -36,6 +36,7 @@ def score(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
             model=ServedModel("", "echo", (TensorMetadata("x", Datatype.FP64, (width,), columns=columns),), 64, None),
             spec=SimpleNamespace(outputs=(), members=(), row_bytes=8 * width),
             plan=SimpleNamespace(throughput=14, matrix=[[1]]),  # batches of 7 rows
+            planned_rate=14,
             request_rows=64,
             close=lambda: None,
         )
