@@ -220,6 +220,7 @@ _REPLACEMENTS: Attributes = {
 }
 if _SCRIPT_METHOD is not None:
     _REPLACEMENTS[_SCRIPT_METHOD, "__call__"] = _call_script
+if _LOAD_SCRIPT is not None:  # torch 2.16 has no TorchScript, but still has that class
     _REPLACEMENTS[torch.jit, "load"] = _load_script
 _TENSOR_TYPES = [f"{name}Tensor" for name in ("Bool", "Byte", "Char", "Double", "Float", "Int", "Long", "Short")]
 _PATCHES = _Patches(_REPLACEMENTS, {(torch.cuda, name): getattr(torch, name) for name in _TENSOR_TYPES})

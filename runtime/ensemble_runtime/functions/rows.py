@@ -20,6 +20,10 @@ from ensemble_runtime.transforms.checks import check_row_lengths, conform_tensor
 SAVE_AGAIN = "if that is intended, add such a record to `data`, and save the ensemble again"
 
 
+class UnfitValueError(InvalidItemError):
+    """A value that a function has passed on does not fit a member's tensor. The message does not name its key."""
+
+
 class UnfitRowsError(Exception):
     """A member cannot take these arguments. `error` is that of the request, unless the original model takes them."""
 
@@ -76,7 +80,7 @@ class RowCodec:
         except TypeError as error:
             raise UnfitRowsError(TransformError(f"function '{function.name}': {error}")) from error
         except (ValueError, DataError) as error:
-            raise UnfitRowsError(InvalidItemError(str(error))) from error
+            raise UnfitRowsError(UnfitValueError(str(error))) from error
         return self.conform_rows(function, tensors)
 
     def conform_rows(self, function: FunctionLayout, tensors: Tensors) -> Tensors:

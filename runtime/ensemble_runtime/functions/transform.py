@@ -20,7 +20,7 @@ from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout, Recor
 from ensemble_runtime.functions.records import Items, RecordArguments, join_tensors
 from ensemble_runtime.functions.result_writer import RecordResult, ResultWriter
 from ensemble_runtime.functions.row_order import PermutedRowsError
-from ensemble_runtime.functions.rows import RowCodec
+from ensemble_runtime.functions.rows import RowCodec, UnfitValueError
 from ensemble_runtime.functions.sample_nulls import read_record_layout
 from ensemble_runtime.functions.sent_frames import build_frame
 from ensemble_runtime.functions.sent_records import RecordReader, SentRecord
@@ -216,7 +216,7 @@ def describe_failure(error: Exception, record: RecordArguments, position: int | 
         error = TransformError(f"transform Functions failed: {summarize_error(cause)}")
         error.__cause__ = cause
     explained = None
-    if isinstance(error, TransformError | _RejectedByFunctionError):
+    if isinstance(error, TransformError | _RejectedByFunctionError | UnfitValueError):
         explained = record.explain_failure(error)
     if explained is None:
         return RecordFailure(error, position)
