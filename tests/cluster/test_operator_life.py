@@ -30,7 +30,8 @@ def test_apply_makes_exactly_the_right_objects(space: Space) -> None:
 
     made = space.made("digits")
     assert len(made["pods"]) == 1 and len(made["configmaps"]) == 1
-    assert made["services"] == made["poddisruptionbudgets"] == ["digits"]
+    assert made["services"] == ["digits"]
+    assert not made["poddisruptionbudgets"], "the webhook protects a single replica"
     (pod,) = space.pods("digits")
     owner = space.ensemble("digits")["metadata"]
     assert [o["uid"] for o in pod["metadata"]["ownerReferences"]] == [owner["uid"]]
