@@ -219,7 +219,7 @@ def save(
     exclude: Annotated[list[str] | None, typer.Option(metavar="PATTERN", help="Leave files out. Repeatable.")] = None,
     member: Annotated[
         list[str] | None,
-        typer.Option(metavar="PATTERN", help="Accelerate only these of the models that it finds, or none. Repeatable."),
+        typer.Option(metavar="PATTERN", help="Give a member only to these of the models, or to none. Repeatable."),
     ] = None,
     batched: Annotated[
         bool, typer.Option("--batched", help="The function takes several records, and returns a result for each.")
