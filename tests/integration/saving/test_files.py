@@ -15,6 +15,7 @@ import ensemblectl
 from ensemblectl import Ensemble
 from support.projects import Project
 from support.saving import post_record, predict_concurrently, serve
+from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -131,9 +132,10 @@ def test_string_is_never_a_path_on_the_server(patients):
 def test_returned_file_has_a_limit(patients):
     response = post_record(patients[1], {"scans": [upload(b"x")], "mask": None, "copies": 13 * 2**20})
     assert response.status_code == 500
-    log = (patients[0].root.parent / "patients-out/saved/ensemble.log").read_text()
+    log = patients[0].root.parent / "patients-out/saved/ensemble.log"
     request_id = response.json()["error"].split()[-1]
-    assert [line for line in log.splitlines() if request_id in line and "MiB" in line]
+    wait_for(lambda: request_id in log.read_text(), "the request in the log")  # `up` forwards it
+    assert [line for line in log.read_text().splitlines() if request_id in line and "MiB" in line]
 
 
 def write_scans(folder):

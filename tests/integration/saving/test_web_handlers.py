@@ -9,6 +9,7 @@ from starlette.exceptions import HTTPException
 
 import ensemblectl
 from support.saving import post_record, predict_concurrently, serve
+from support.testbed.processes import wait_for
 
 SAMPLE = [{"order": 1000 + row, "amount": row + 0.5, "action": "score"} for row in range(4)]
 
@@ -81,7 +82,7 @@ def test_status_of_another_service_and_a_count_are_no_http_errors(url):
 def test_result_beyond_the_limit_is_rejected(url, manifest):
     response = post_record(url, SAMPLE[0] | {"action": "flood"})
     assert response.status_code == 500
-    assert "16 MiB" in manifest.with_suffix(".log").read_text()
+    wait_for(lambda: "16 MiB" in manifest.with_suffix(".log").read_text(), "the cause in the log")
 
 
 def test_params_reach_each_record(url):
