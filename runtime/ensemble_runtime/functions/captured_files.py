@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import logging
 import sqlite3
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
@@ -42,6 +43,15 @@ def append_to_file(path: str, encoding: str | None, errors: str | None) -> IO[An
     if encoding is None:
         return Path(path).open("ab")
     return Path(path).open("a", encoding=encoding, errors=errors, newline="")
+
+
+def find_handler_stream(stream: object) -> object:
+    """Return the stream to store for a log handler. A notebook may have replaced the standard ones meanwhile."""
+    name = str(getattr(stream, "name", "")).strip("<>")
+    if name == "stdout":
+        return sys.stdout
+    is_file = type(stream) is io.TextIOWrapper and Path(name).is_file()
+    return stream if is_file else sys.stderr
 
 
 def load_logger(

@@ -22,6 +22,7 @@ from ensemble_runtime.devices.captured_models import load_onnx_session, load_scr
 from ensemble_runtime.functions.captured_files import (
     append_to_file,
     connect_database,
+    find_handler_stream,
     load_database,
     load_logger,
     load_logging,
@@ -95,7 +96,7 @@ def reduce_logging(obj: Any) -> Any:
         get_captures().files.add_held_file(obj.baseFilename)
         return object.__new__, (type(obj),), vars(obj) | {"stream": None, "mode": "a"}
     if type(obj) is logging.StreamHandler:
-        return object.__new__, (type(obj),), vars(obj) | {"stream": _find_stream(obj.stream)}
+        return object.__new__, (type(obj),), vars(obj) | {"stream": find_handler_stream(obj.stream)}
     return NotImplemented
 
 
@@ -103,15 +104,6 @@ def _is_library_logger(logger: logging.Logger) -> bool:
     """A library sets up its own logger again when it is imported."""
     package = sys.modules.get(logger.name.partition(".")[0])
     return package is not None and package.__name__ != "__main__" and not is_user_module(package)
-
-
-def _find_stream(stream: object) -> object:
-    """A notebook or a redirection may have replaced the standard streams since a handler was created."""
-    name = str(getattr(stream, "name", "")).strip("<>")
-    if name == "stdout":
-        return sys.stdout
-    is_file = type(stream) is io.TextIOWrapper and Path(name).is_file()
-    return stream if is_file else sys.stderr
 
 
 def _logs_to_file(logger: object) -> bool:
