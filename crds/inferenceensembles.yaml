@@ -3620,6 +3620,30 @@ spec:
                         required:
                         - member
                         - batchSize
+                    estimators:
+                      description: 'For a pod''s first device: the estimators that its workers call.'
+                      maxItems: 256
+                      type: array
+                      items:
+                        description: The scikit-learn estimators of one class, which a saved `predict` calls without a member.
+                        type: object
+                        properties:
+                          name:
+                            description: Name of the class.
+                            maxLength: 1024
+                            type: string
+                          acceleratedPercent:
+                            description: As for a member.
+                            maximum: 100
+                            minimum: 0
+                            type: integer
+                          ownMethodReason:
+                            description: As for a member.
+                            maxLength: 1024
+                            type: string
+                        required:
+                        - name
+                        - acceleratedPercent
                     memoryMib:
                       description: 'For a share of a GPU: its memory, in MiB.'
                       minimum: 0

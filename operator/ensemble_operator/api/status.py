@@ -113,6 +113,14 @@ class PlacedMember(Schema):
     )
 
 
+class EstimatorCalls(Schema):
+    """The scikit-learn estimators of one class, which a saved `predict` calls without a member."""
+
+    name: Text = Field(description="Name of the class.")
+    accelerated_percent: int = Field(ge=0, le=100, description="As for a member.")
+    own_method_reason: Text | None = Field(None, description="As for a member.")
+
+
 class MatrixRow(Schema):
     """A device in use, and the members on it."""
 
@@ -124,6 +132,9 @@ class MatrixRow(Schema):
         description="Inventory source: Labels, ResourceSlices, Static, or a pod that holds the device."
     )
     cells: tuple[PlacedMember, ...] = Field((), max_length=MAX_MEMBERS, description="The members on this device.")
+    estimators: tuple[EstimatorCalls, ...] | None = Field(
+        None, max_length=MAX_MEMBERS, description="For a pod's first device: the estimators that its workers call."
+    )
     memory_mib: int | None = Field(None, ge=0, description="For a share of a GPU: its memory, in MiB.")
     gpu_time: float | None = Field(
         None, ge=0, description="For a share of a GPU: the fraction of time that the ensemble's rate needs."

@@ -219,7 +219,9 @@ def save(
     exclude: Annotated[list[str] | None, typer.Option(metavar="PATTERN", help="Leave files out. Repeatable.")] = None,
     member: Annotated[
         list[str] | None,
-        typer.Option(metavar="PATTERN", help="Give a member only to these of the models, or to none. Repeatable."),
+        typer.Option(
+            metavar="PATTERN", help="Give a member only to these models. Repeatable. `none` disables all engines."
+        ),
     ] = None,
     batched: Annotated[
         bool, typer.Option("--batched", help="The function takes several records, and returns a result for each.")

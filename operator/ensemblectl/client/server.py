@@ -16,6 +16,7 @@ from urllib.parse import quote, urlsplit
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
+from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.explanation import list_explained_columns
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spec import can_return_members, name_record_results
@@ -289,6 +290,14 @@ def read_speedups(server: ServedModel) -> dict[str, float]:
     """Return for each member that runs in place how many times as fast as its model's own method it has been."""
     (statistics,) = get_json(server.base, f"/v2/models/{quote(server.model)}/stats")["model_stats"]
     return {cell["name"].partition("@")[0]: cell["speedup"] for cell in statistics["cells"] if "speedup" in cell}
+
+
+def list_accelerated_estimators(server: ServedModel) -> list[str]:
+    """Return the classes of the estimators without a member whose accelerated steps have computed some call."""
+    (statistics,) = get_json(server.base, f"/v2/models/{quote(server.model)}/stats")["model_stats"]
+    members = {cell["name"].partition("@")[0] for cell in statistics["cells"]}
+    computed = {name for name, calls in statistics.get("calls", {}).items() if CallOutcome.SAMPLE.label in calls}
+    return sorted(computed - members)
 
 
 def _parse_output(text: str | None) -> TensorSpec | None:

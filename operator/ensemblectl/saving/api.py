@@ -77,8 +77,8 @@ def save(
             and a NumPy array a tensor. If no member has a function, it may also be an array of rows, and with
             `predict` a list of lists. A path names a file of JSON Lines, JSON, CSV or Parquet, or a folder of files.
         predict: The whole ensemble as one function of a record, which calls the models itself. `members` then names
-            those whose calls are to be planned, and may be empty. A string such as ``infer:predict`` names the function
-            of a project, which is saved from its source.
+            those whose calls are to be planned; ``{}`` disables all engines. A string such as ``infer:predict`` names
+            the function of a project, which is saved from its source.
         rule: Without `combine`, a built-in rule. The default is the mean.
         weights: The members' weights in that rule, by name or in their order.
         postprocess: Takes the rule's output for a record's rows, and the record. It returns what `combine` may return.

@@ -44,6 +44,11 @@ class SaveReport:
     """For each member that gets tokens and a mask: whether texts of different lengths share its batches."""
     speedups: Mapping[str, float] = field(default_factory=dict)
     """For each member that the check has timed in place: the time of the model's own method over its own."""
+    estimators: Sequence[str] | None = ()
+    """The classes of scikit-learn that the check's workers have accelerated without a member.
+
+    It is None if there may be some, but no server has run the function.
+    """
     project: Sequence[str] = ()
     """For a project: one line for what is stored, and one for each reason to leave files out."""
     variables: Sequence[str] = ()
@@ -87,6 +92,10 @@ class SaveReport:
         lines += _group_lines(self.precisions)
         lines += _group_lines(self.padding)
         lines += _group_lines(self.acceleration)
+        if self.estimators is None:
+            lines.append("scikit-learn estimators without a member may be accelerated; `up` shows which")
+        elif self.estimators:
+            lines.append(f"{', '.join(self.estimators)}: accelerated without a member, where that is faster")
         if self.speedups:
             factors = ", ".join(f"{name} {speedup:.1f}" for name, speedup in self.speedups.items())
             lines.append(f"speedup over the own method on this machine, where the faster one serves: {factors}")

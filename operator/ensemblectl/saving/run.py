@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -151,6 +152,7 @@ def _write_folder(
     speedups = {model.name: check.speedups[model.member] for model in models if model.member in check.speedups}
     formats = {model.name: str(member.source["format"]) for model, member in zip(models, stored, strict=True)}
     mismatches = {flips.output: len(flips.mismatched_rows) for flips in check.flips}
+    final_spec = _read_generated(draft)["spec"]
     return SaveReport(
         destination / MANIFEST,
         formats,
@@ -160,7 +162,7 @@ def _write_folder(
         warnings,
         mismatches,
         was_served=verify,
-        acceleration=describe_acceleration(models, stored, _read_generated(draft)["spec"]),
+        acceleration=describe_acceleration(models, stored, final_spec),
         devices=check.devices,
         restart_cause=restart_cause,
         pods_can_switch=pods_can_switch,
@@ -169,6 +171,7 @@ def _write_folder(
         precisions=describe_precisions(models),
         padding=describe_paddings(plain, observation.signature),
         speedups=speedups,
+        estimators=_list_estimators(observation, final_spec, check, verify=verify),
         variables=variables.describe(),
         paths=paths.describe(),
         side_effect=workspace.ledger.side_effect if plain.is_sealed else None,
@@ -176,6 +179,16 @@ def _write_folder(
         state=workspace.ledger.state,
         record_limit=_explain_record_limit(workspace, observation, cases),
     )
+
+
+def _list_estimators(
+    observation: Observation, spec: Mapping[str, Any], check: ServerCheck, *, verify: bool
+) -> Sequence[str] | None:
+    """Return `SaveReport.estimators`."""
+    plain = observation.plain
+    if plain.definition.predict is None or spec.get("disableEngines") or "sklearn.base" not in sys.modules:
+        return ()
+    return check.estimators if verify and not plain.is_sealed else None
 
 
 def _explain_record_limit(workspace: Workspace, observation: Observation, cases: StoredCases) -> str:

@@ -62,6 +62,8 @@ class VerificationReport:
     """The devices that have computed `saved`."""
     speedups: Mapping[str, float] = field(default_factory=dict)
     """See `read_speedups`."""
+    estimators: Sequence[str] = ()
+    """See `list_accelerated_estimators`."""
     has_side_effects: bool = False
     """Whether the functions have any, so that `members` were compared on the calls that `save` has recorded."""
 
@@ -133,6 +135,8 @@ class VerificationReport:
         document: dict[str, Any] = {"devices": list(self.devices)} if self.devices else {}
         if self.speedups:
             document["speedups"] = dict(self.speedups)
+        if self.estimators:
+            document["estimators"] = list(self.estimators)
         if self.saved or self.steps:
             document["saved"] = [comparison.model_dump(mode="json", by_alias=True) for comparison in self.saved]
         if self.steps:

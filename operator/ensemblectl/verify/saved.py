@@ -24,7 +24,7 @@ from ensemble_runtime.migrations.saved_folders import find_saved_samples
 from ensemble_runtime.verification.comparison import PairedValues, allow_decisions, pair_results
 from ensemble_runtime.verification.digests import hash_ensemble
 from ensemblectl.client.inference import predict
-from ensemblectl.client.server import read_speedups
+from ensemblectl.client.server import list_accelerated_estimators, read_speedups
 from ensemblectl.errors import RuntimeEndedError, ServerRefusedError
 from ensemblectl.local.models import fetch_samples_file
 from ensemblectl.local.private_server import OfflineServer
@@ -57,6 +57,7 @@ class ServedResults:
     tolerance: Tolerance
     devices: Sequence[str] = ()
     speedups: Mapping[str, float] = field(default_factory=dict)
+    estimators: Sequence[str] = ()
 
     def compare(self) -> list[Comparison]:
         """Compare each result, without knowing why it differs."""
@@ -131,13 +132,14 @@ def request_saved(server: OfflineServer, saved: SavedResults, tolerance: float |
             bar.update(task, advance=1)
     allowed = find_loosest_tolerance(server) if tolerance is None else Tolerance(tolerance)
     pairs = pair_results(requests, responses, server.model.json_outputs, partial(list_varying_keys, server.spec))
-    return ServedResults(saved, pairs, allowed, list_device_types(server), read_speedups(server.model))
+    estimators = list_accelerated_estimators(server.model)
+    return ServedResults(saved, pairs, allowed, list_device_types(server), read_speedups(server.model), estimators)
 
 
 def add_saved_comparisons(report: VerificationReport, manifest: Manifest, served: ServedResults) -> VerificationReport:
     """Return a report with the outcome of the stored requests. It may start a server, so close the first one."""
     saved = served.saved
-    report = replace(report, devices=served.devices, speedups=served.speedups)
+    report = replace(report, devices=served.devices, speedups=served.speedups, estimators=served.estimators)
     comparisons = served.compare()
     has_differences = any(comparison.mismatched_rows for comparison in comparisons)
     if not has_differences:

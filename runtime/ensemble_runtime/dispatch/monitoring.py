@@ -83,18 +83,21 @@ class HealthReader:
             calls=self._read_calls(),
         )
 
-    def _sum_call_counters(self, workers: slice) -> Array:
-        """Return the calls of some workers, as (members, outcomes)."""
-        counters = np.array(self._arena.transforms.call_counters[workers], np.int64)
-        total: Array = counters.reshape(-1, len(self._names), CALL_COUNTERS).sum(axis=0)
-        return total
+    def _read_call_counters(self, worker: int) -> Array:
+        """Return the calls of a worker, as (members and estimators, outcomes)."""
+        return np.array(self._arena.transforms.call_counters[worker], np.int64).reshape(-1, CALL_COUNTERS)
 
     def _read_calls(self) -> dict[str, dict[str, int]]:
-        counters = self._sum_call_counters(slice(None))
-        calls: dict[str, dict[str, int]] = {}
-        for member, outcome in np.argwhere(counters).tolist():
-            calls.setdefault(self._names[member], {})[CallOutcome(outcome).label] = int(counters[member, outcome])
-        return calls
+        table = self._arena.transforms
+        calls: dict[str, dict[str, int]] = {name: {} for name in self._names}
+        for worker in table.workers:
+            names = [*self._names, *table.estimator_names[worker].get().split()]
+            counters = self._read_call_counters(worker)[: len(names)]
+            for model, outcome in np.argwhere(counters).tolist():
+                counts = calls.setdefault(names[model], {})
+                label = CallOutcome(outcome).label
+                counts[label] = counts.get(label, 0) + int(counters[model, outcome])
+        return {name: counts for name, counts in calls.items() if counts}
 
     def _explain_missing_members(self, cells: Sequence[CellStatus], unserved: Sequence[str]) -> list[str]:
         """Return a reason if too few members are served, or if the server is still starting some."""
@@ -123,7 +126,8 @@ class HealthReader:
         table = self._arena.transforms
         position = worker % table.count
         both_sets = slice(position, None, table.count)
-        calls = self._sum_call_counters(both_sets).sum(axis=0).tolist()
+        counters = [self._read_call_counters(each)[: len(self._names)] for each in table.workers[both_sets]]
+        calls = np.sum(counters, axis=(0, 1)).tolist()
         return TransformWorkerStatus(
             name=format_transform_role(position),
             ready=bool(table.ready[worker]),

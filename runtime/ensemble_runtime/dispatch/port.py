@@ -297,7 +297,7 @@ class Health:
     """Rows of answered requests that had an unknown category, by member and column."""
     transform_workers: tuple[TransformWorkerStatus, ...] = ()
     calls: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
-    """With `predict`: the calls of each member, by the label of each `CallOutcome` that has occurred."""
+    """With `predict`: by member or class of estimators, and by the label of each `CallOutcome` that has occurred."""
 
 
 L = TypeVar("L", bound=Lease)

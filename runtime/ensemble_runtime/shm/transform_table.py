@@ -19,6 +19,8 @@ CONVERSION = "conversion"
 MEMBER_COUNTERS = 4
 """Batches, rows, nanoseconds and errors, as for a cell."""
 CALL_COUNTERS = len(CallOutcome)
+MAX_ESTIMATORS = 32
+"""The classes of estimators without a member whose calls a worker counts."""
 
 _ERROR_BYTES = 1024
 _WORKER_BYTES = 4096
@@ -35,7 +37,8 @@ class TransformTable:
         self._gateways = config.serving.gateway_count
         members = len(config.members)
         member_bytes = WORKER_SETS * (CACHE_BYTES + _WORKER_BYTES) + count * (MEMBER_COUNTERS + CALL_COUNTERS) * 8
-        size = (count + 2) * _WORKER_BYTES + members * member_bytes
+        estimator_bytes = _WORKER_BYTES + MAX_ESTIMATORS * CALL_COUNTERS * 8
+        size = (count + 2) * _WORKER_BYTES + members * member_bytes + count * estimator_bytes
         allocator = BumpAllocator(mmap.mmap(-1, size))
         # The supervisor.
         self.is_running = allocator.words(WORKER_SETS)
@@ -70,8 +73,10 @@ class TransformTable:
         self.cpu_nanoseconds = allocator.words(count)
         self.errors = allocator.words(count)
         self.original_calls = allocator.words(count)
-        self.call_counters = [allocator.words(members * CALL_COUNTERS) for _ in range(count)]
-        """With `predict`: the calls with each `CallOutcome`, for one member after the other."""
+        self.call_counters = [allocator.words((members + MAX_ESTIMATORS) * CALL_COUNTERS) for _ in range(count)]
+        """The calls with each `CallOutcome`, for one member after the other, and then for `estimator_names`."""
+        self.estimator_names = [SharedText(allocator.bytes(_WORKER_BYTES)) for _ in range(count)]
+        """The called classes of estimators without a member, separated by spaces. A worker only appends to them."""
         self.member_counters = [allocator.words(members * MEMBER_COUNTERS) for _ in range(count)]
         """In place: the counters of each member, one after the other."""
         self.shares_calls = allocator.words(count)

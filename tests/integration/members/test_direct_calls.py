@@ -2,6 +2,7 @@
 
 import copy
 import warnings
+from collections import Counter
 from functools import cache
 
 import numpy as np
@@ -31,7 +32,7 @@ from ensemble_runtime.engines.trees.compiled import CompiledForest
 from ensemble_runtime.functions.predict.frame_cache import FrameCache, FrameSnapshot
 from ensemble_runtime.functions.predict.state import ModelState
 from ensemble_runtime.workers.transform import direct_calls
-from ensemble_runtime.workers.transform.direct_calls import GuardedCall
+from ensemble_runtime.workers.transform.direct_calls import DirectCalls, GuardedCall
 
 NAMES = ["a", "b", "c", "d"]
 VALUES = np.random.default_rng(0).normal(size=(120, 4)).round(1)
@@ -102,7 +103,10 @@ class Served:
     def __init__(self, model, name, method):
         self.own = getattr(model, name)
         self.own_calls = 0
-        self._guarded = GuardedCall(name, method, ModelState(model))
+        self.outcomes = Counter()
+        calls = DirectCalls()
+        calls.count_call = lambda _, outcome: self.outcomes.update([outcome.label])
+        self._guarded = GuardedCall(name, method, ModelState(model), calls)
 
     def __call__(self, features):
         return self._guarded(self._call_own, (features,), {})
@@ -241,9 +245,11 @@ def test_changed_estimator_or_setting_runs_in_the_library():
         served.check(VALUES[:1])
     with sklearn.config_context(transform_output="pandas"):
         served.check(VALUES[:1])
+    served.check(VALUES[:1] + np.inf)
     scaler.fit(VALUES + 1)
     served.check(VALUES[:1])
-    assert served.own_calls == 5
+    assert served.own_calls == 6
+    assert served.outcomes == {"sample": 3, "engine": 1, "arguments": 1, "domain": 1, "model_changed": 1}
 
 
 def test_wrong_step_is_switched_off_before_it_serves():
@@ -252,6 +258,7 @@ def test_wrong_step_is_switched_off_before_it_serves():
     for _ in range(5):
         served.check(VALUES[:1])
     assert served.own_calls == 5
+    assert served.outcomes == {"sample": 1, "switched_off": 4}
 
 
 def test_only_the_parts_around_own_code_are_found():

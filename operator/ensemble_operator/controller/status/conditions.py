@@ -760,6 +760,7 @@ def _matrix(view: StatusInput) -> list[dict[str, Any]]:
             pods = pods_by_place.get((str(replica), device.node), ())
             uuid = device.uuid or _find_observed(view.observed.uuids, pods, device.name)
             row |= {"uuid": uuid} if uuid else {}
+            row |= _find_observed(view.observed.engines, pods, f"@{device.name}") or {}
             engines = _find_observed(view.observed.engines, pods, f"{member}@{device.name}")
             row["cells"].append({"member": member, "batchSize": batch, **(engines or {})})
     return [rows[key] for key in sorted(rows)][:_MAX_MATRIX_ROWS]

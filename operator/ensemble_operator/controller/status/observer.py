@@ -28,6 +28,7 @@ from ensemble_operator.controller.scheduler.slow_replicas import PodLoad
 from ensemble_operator.controller.status.conditions import RuntimeStats
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.runtime_config import PORT
+from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.config.call_outcomes import Calls, find_main_reason, measure_accelerated_share
 from ensemble_runtime.config.shared_decisions import select_valid_decisions
 from ensemble_runtime.config.updates import UpdateState
@@ -316,13 +317,20 @@ def _has_stopped_merging(stats: dict[str, Any]) -> bool:
 
 
 def _read_cells(stats: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    """Return the fields of the status for each cell, by ``MEMBER@DEVICE``."""
-    cells = {}
+    """Return the fields of the status for each cell by ``MEMBER@DEVICE``, and for a whole device by ``@DEVICE``."""
+    fields = {}
     for model in stats["model_stats"]:
+        calls = model.get("calls", {})
+        devices: dict[str, str] = {}
         for cell in model.get("cells", ()):
-            member = cell["name"].partition("@")[0]
-            cells[cell["name"]] = _read_engines(cell) | _summarize_calls(model.get("calls", {}).get(member, {}))
-    return cells
+            member, _, device = cell["name"].partition("@")
+            devices.setdefault(member, device)
+            fields[cell["name"]] = _read_engines(cell) | _summarize_calls(calls.get(member, {}))
+        names = sorted(name for name in calls if name not in devices and calls[name])[:MAX_MEMBERS]
+        if names:
+            estimators = [{"name": name[:_MAX_NAME_LENGTH], **_summarize_calls(calls[name])} for name in names]
+            fields[f"@{min(devices.values())}"] = {"estimators": estimators}
+    return fields
 
 
 def _summarize_calls(calls: Calls) -> dict[str, Any]:

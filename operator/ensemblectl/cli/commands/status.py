@@ -126,14 +126,19 @@ def _rollout_lines(rollout: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _matrix_row(row: Mapping[str, Any]) -> list[str]:
-    cells = ", ".join(f"{cell['member']} ({', '.join(_describe_cell(cell))})" for cell in row.get("cells") or ())
-    return [row["node"], row["device"], row["type"], row.get("uuid") or _NONE, row["source"], cells]
+    models = [f"{cell['member']} ({', '.join(_describe_cell(cell))})" for cell in row.get("cells") or ()]
+    models += [f"{each['name']} ({', '.join(_describe_calls(each))})" for each in row.get("estimators") or ()]
+    return [row["node"], row["device"], row["type"], row.get("uuid") or _NONE, row["source"], ", ".join(models)]
 
 
 def _describe_cell(cell: Mapping[str, Any]) -> list[str]:
     demoted = [f"demoted {name}" for name in cell.get("demotedEngines") or ()]
     verification = [cell["verification"].lower()] if cell.get("verification") else []
-    calls = [f"{cell['acceleratedPercent']}% of calls"] if "acceleratedPercent" in cell else []
-    if "ownMethodReason" in cell:
-        calls.append(f"own method: {cell['ownMethodReason']}")
-    return [f"batch {cell['batchSize']}", *(cell.get("engines") or ()), *demoted, *verification, *calls]
+    return [f"batch {cell['batchSize']}", *(cell.get("engines") or ()), *demoted, *verification, *_describe_calls(cell)]
+
+
+def _describe_calls(model: Mapping[str, Any]) -> list[str]:
+    calls = [f"{model['acceleratedPercent']}% of calls"] if "acceleratedPercent" in model else []
+    if "ownMethodReason" in model:
+        calls.append(f"own method: {model['ownMethodReason']}")
+    return calls

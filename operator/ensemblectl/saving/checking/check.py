@@ -57,6 +57,7 @@ class ServerCheck:
     devices: Sequence[str] = ()
     speedups: Mapping[str, float] = field(default_factory=dict)
     """By member; see `SaveReport.speedups`."""
+    estimators: Sequence[str] = ()
 
 
 def describe_faulty_steps(steps: Sequence[StepMismatch]) -> VerificationError:
@@ -100,7 +101,8 @@ def verify_in_new_process(manifest: Path) -> ServerCheck:
             raise TooManyFlipsError(comparison)
     largest = max((comparison.largest_difference for comparison in comparisons), default=None)
     flips = list(map(_read_comparison, report.get("flips", ())))
-    return ServerCheck(largest, flips, steps, report.get("devices", ()), report.get("speedups", {}))
+    observed = {key: report[key] for key in ("devices", "speedups", "estimators") if key in report}
+    return ServerCheck(largest, flips, steps, **observed)
 
 
 def _read_comparison(document: dict[str, Any]) -> Comparison:

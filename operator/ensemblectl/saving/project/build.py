@@ -24,7 +24,7 @@ from ensemblectl.saving.observing.predict.reference import Reference
 from ensemblectl.saving.observing.predict.results import compare_results, compute_results
 from ensemblectl.saving.observing.predict.varying import find_process_keys, find_varying_keys
 from ensemblectl.saving.progress import Progress
-from ensemblectl.saving.project.messages import BuildRequest
+from ensemblectl.saving.project.messages import NO_MEMBER, BuildRequest
 from ensemblectl.saving.project.models.discovery import RELOADED, FoundModel, ModelFinder
 from ensemblectl.saving.project.models.recording import CallRecorder
 from ensemblectl.saving.project.survey import read_project_arguments
@@ -39,7 +39,6 @@ _PLANNING_SECONDS = 1.5
 """The time of the records from which calls are planned. They run about six more times."""
 _MIN_PLANNED_RECORDS = 4
 _MAX_ROUNDS = 5
-_NO_MEMBER = "none"
 _NOT_NAMED = "--member does not name it"
 
 
@@ -75,7 +74,7 @@ def build_project(build: BuildRequest) -> SaveReport:
         cause = str(error) if isinstance(error, EnsembleError) else summarize_error(error)
         raise ReproductionError(f"the stored copy cannot be imported: {cause}") from error
 
-    finder = ModelFinder(root, is_enabled=list(build.request.members) != [_NO_MEMBER])
+    finder = ModelFinder(root, is_enabled=list(build.request.members) != [NO_MEMBER])
     run_copy = _record_copy if build.survey.ledger.has_side_effects else _compare_copy
     copy = run_copy(build, finder, progress)
     obstacles = _list_obstacles(copy.models, build)
@@ -196,7 +195,7 @@ def _list_obstacles(models: Mapping[str, FoundModel], build: BuildRequest) -> di
     """Return why each model that gets no member runs as it is."""
     patterns = build.request.members
     for pattern in patterns:
-        if pattern != _NO_MEMBER and not any(_is_chosen(name, [pattern]) for name in models):
+        if pattern != NO_MEMBER and not any(_is_chosen(name, [pattern]) for name in models):
             found = format_names(models, MAX_MEMBERS) or "none"
             raise ReproductionError(f"--member: got '{pattern}', expected one of the models that were called: {found}")
     obstacles = {}
@@ -235,6 +234,7 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str]) -> 
         varying=reference.varying,
         reason=_explain_no_members(request.members, has_models=bool(models)),
         wrappers=members.keys() & copy.wrappers,
+        allows_engines=list(request.members) != [NO_MEMBER],
     )
     definition = replace(arguments.definition, project=project)
     arguments = replace(
@@ -261,16 +261,16 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str]) -> 
 
 
 def _explain_no_members(patterns: Sequence[str], *, has_models: bool) -> str:
-    if list(patterns) == [_NO_MEMBER]:
-        return f"--member is {_NO_MEMBER}"
+    if list(patterns) == [NO_MEMBER]:
+        return f"--member is {NO_MEMBER}"
     return "none of them can be a member" if has_models else "it calls no model of a supported library"
 
 
 def _describe_unplanned(found: FoundModel | None, obstacle: str) -> str:
     """`found` is None for a further method of a model."""
     is_estimator = found is not None and any(base.__module__ == "sklearn.base" for base in type(found.model).__mro__)
-    exception = "; the workers accelerate its parts where that is faster" if is_estimator else ""
-    return f"runs as it is, because {obstacle}{exception}"
+    # The workers may still accelerate an estimator; see `SaveReport.estimators`.
+    return f"{'has no member' if is_estimator else 'runs as it is'}, because {obstacle}"
 
 
 def _find_faulty_members(message: str, names: Iterable[str]) -> dict[str, str]:

@@ -15,6 +15,9 @@ from ensemblectl.saving.reading.records.file_records import FileArguments
 from ensemblectl.saving.reading.variables import Variables
 from ensemblectl.saving.running.ledger import RunLedger
 
+NO_MEMBER = "none"
+"""In `Request.members`: no model gets a member or an engine."""
+
 
 @dataclass(frozen=True)
 class Request:

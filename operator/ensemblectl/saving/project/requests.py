@@ -11,7 +11,7 @@ from typing import Any
 
 from ensemble_runtime.functions.project.index import Entry
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.project.messages import Request
+from ensemblectl.saving.project.messages import NO_MEMBER, Request
 from ensemblectl.saving.reading.records.data_files import DataFiles, read_data
 from ensemblectl.saving.reading.records.file_records import describe_file_records, list_sent_files, locate_files
 
@@ -54,7 +54,7 @@ def make_request(
         file_arguments=file_arguments,
         data_files=list(map(_normalize, files.paths)),
         sent_files=list(map(_normalize, list_sent_files(records))),
-        members=_to_list(members or ()),
+        members=[NO_MEMBER] if members == {} else _to_list(members or ()),
         include=[_read_pattern(pattern, root) for pattern in _to_list(options.include)],
         exclude=[_read_pattern(pattern, root) for pattern in _to_list(options.exclude)],
         batched=options.batched,

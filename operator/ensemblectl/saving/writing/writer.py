@@ -79,6 +79,8 @@ class FolderWriter:
         if definition.project is not None:
             files |= write_project_files(definition.project, self.folder)
         spec = build_spec(self.signature, self.observation.rule, members, files, self.folder)
+        if not self.observation.allows_engines:
+            spec["disableEngines"] = True
         if definition.varying:
             spec["transforms"][0]["options"]["varyingResults"] = list(map(list, definition.varying))
         if self.observation.has_list_records:

@@ -7,7 +7,8 @@ a member's engines would (`engines.pipelines`), directly on the function's own a
 - for the first calls with each schema and for later samples, which are compared and timed;
 - whenever the steps raise, so every error is the library's.
 
-An estimator with the user's code in it stays in the library, which calls its accelerated parts.
+An estimator with the user's code in it stays in the library, which calls its accelerated parts. The calls are counted
+by the name of the estimator's class, because the workers know no other.
 """
 
 from __future__ import annotations
@@ -17,12 +18,13 @@ import logging
 import sys
 import threading
 import time
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.backends.trees.composites import list_outermost_estimators
+from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.functions.predict.methods import Method, is_routed, route_method
 from ensemble_runtime.functions.predict.state import ModelState
 from ensemble_runtime.transforms.records import Place
@@ -52,6 +54,8 @@ class DirectCalls:
     def __init__(self) -> None:
         self._seen: dict[int, Any] = {}
         self._records = 0
+        self.count_call: Callable[[str, CallOutcome], None] = lambda *_: None
+        """Each worker sets it after the fork."""
 
     def attach_estimators(self, *, compiles_trees: bool) -> bool:
         """Route the new estimators among the objects that are not frozen. Return whether any has trees to compile."""
@@ -60,7 +64,7 @@ class DirectCalls:
         has_trees = False
         for estimator in self._take_new_estimators():
             try:
-                has_trees |= _attach(estimator, compiles_trees=compiles_trees)
+                has_trees |= _attach(estimator, self, compiles_trees=compiles_trees)
             except Exception as error:  # the libraries may raise anything, and the own method still serves
                 logger.info("a %s runs in its library: %s", type(estimator).__name__, summarize_error(error))
         self._take_new_estimators()  # the copies that the steps hold
@@ -79,14 +83,14 @@ class DirectCalls:
         return self._records < _SEARCHED_RECORDS[-1]
 
 
-def _attach(estimator: Any, *, compiles_trees: bool) -> bool:
+def _attach(estimator: Any, calls: DirectCalls, *, compiles_trees: bool) -> bool:
     from ensemble_runtime.engines.pipelines.direct import compile_methods  # it imports scikit-learn and pandas
 
     methods, has_trees = compile_methods(estimator, compiles_trees=compiles_trees)
     if methods:
         state = ModelState(estimator)
         for name, method in methods.items():
-            route_method(estimator, name, GuardedCall(f"{type(estimator).__name__}.{name}", method, state))
+            route_method(estimator, name, GuardedCall(type(estimator).__name__, method, state, calls))
         logger.info("a %s without a member is accelerated in %s", type(estimator).__name__, ", ".join(methods))
     return has_trees
 
@@ -94,10 +98,11 @@ def _attach(estimator: Any, *, compiles_trees: bool) -> bool:
 class GuardedCall:
     """The handler of one method of one estimator."""
 
-    def __init__(self, name: str, method: DirectMethod, state: ModelState) -> None:
+    def __init__(self, name: str, method: DirectMethod, state: ModelState, calls: DirectCalls) -> None:
         self._name = name
         self._method = method
         self._state = state
+        self._calls = calls
         self._selections: dict[Hashable, PlaceSelection] = {}
         self._is_switched_off = False
 
@@ -106,19 +111,25 @@ class GuardedCall:
             return own(*args, **kwargs)
         _thread.is_in_call = True
         try:
-            is_plain_call = len(args) == 1 and not kwargs and not self._is_switched_off
-            return self._call(own, args[0]) if is_plain_call else own(*args, **kwargs)
+            is_plain_call = len(args) == 1 and not kwargs
+            if is_plain_call and not self._is_switched_off:
+                return self._call(own, args[0])
+            self._calls.count_call(self._name, CallOutcome.SWITCHED_OFF if is_plain_call else CallOutcome.ARGUMENTS)
+            return own(*args, **kwargs)
         finally:
             _thread.is_in_call = False
 
     def _call(self, own: Method, features: Any) -> Any:
         selection = self._find_selection(features)
-        place = Place.OWN_METHOD if selection is None else selection.choose()
-        if place is Place.BOTH:
-            assert selection is not None
+        if selection is None:
+            output = CallOutcome.ARGUMENTS
+        elif (place := selection.choose()) is Place.BOTH:
             return self._sample(selection, own, features)
-        output = self._try_steps(features) if place is Place.MEMBER else None
-        return own(features) if output is None else output
+        else:
+            output = self._try_steps(features) if place is Place.MEMBER else selection.reason
+        is_served = type(output) is not CallOutcome
+        self._calls.count_call(self._name, CallOutcome.ENGINE if is_served else output)
+        return output if is_served else own(features)
 
     def _find_selection(self, features: Any) -> PlaceSelection | None:
         schema = self._method.describe_schema(features)
@@ -126,19 +137,23 @@ class GuardedCall:
             self._selections[schema] = PlaceSelection()
         return self._selections.get(schema)
 
-    def _try_steps(self, features: Any) -> Any | None:
+    def _try_steps(self, features: Any) -> Any:
+        """Return the output of the steps, or else the `CallOutcome` that says why they have none."""
         with suppress(Exception):  # the library decides whether the input is invalid, and with which error
-            return self._method(features) if self._state.is_unchanged() else None
-        return None
+            return self._method(features) if self._state.is_unchanged() else CallOutcome.MODEL_CHANGED
+        return CallOutcome.DOMAIN
 
     def _sample(self, selection: PlaceSelection, own: Method, features: Any) -> Any:
         """Return the own method's output. If that raises, the schema remains unverified."""
         started = time.process_time()
         output = self._try_steps(features)
+        obstacle = output if type(output) is CallOutcome else None
+        self._calls.count_call(self._name, obstacle or CallOutcome.SAMPLE)
         switched = time.process_time()
         expected = own(features)
-        selection.record(time.process_time() - switched, None if output is None else switched - started)
-        if output is not None and not self._method.is_same_output(output, expected):
+        selection.record(time.process_time() - switched, None if obstacle else switched - started)
+        selection.reason = obstacle or CallOutcome.SLOWER
+        if obstacle is None and not self._method.is_same_output(output, expected):
             self._is_switched_off = True
-            logger.warning("%s now runs in its library, because its accelerated steps had another result", self._name)
+            logger.warning("a %s now runs in its library, because its steps had another result", self._name)
         return expected

@@ -104,7 +104,6 @@ class GuardedMembers(Members):
     def __init__(self, guards: MemberGuards, session: WorkerSession) -> None:
         self._guards = guards
         self._session = session
-        self._call_counters = session.view_call_counters()
 
     def begin(self) -> None:
         """Serve the calls of further records."""
@@ -124,7 +123,7 @@ class GuardedMembers(Members):
 
     def count_call(self, member: str, outcome: CallOutcome) -> None:
         """See `Members.count_call`."""
-        self._call_counters[member][outcome] += 1
+        self._session.count_call(member, outcome)
 
     def _choose_own_method(self, member: str, reason: CallOutcome) -> Place:
         self.count_call(member, reason)

@@ -232,6 +232,7 @@ def _create_runner(program: Program, arena: Arena, session: WorkerSession) -> Ca
     if runs_records(config):
         (transform,) = chain.transforms
         assert isinstance(transform, SavedRecordFunctions) and program.lifetime is not None
+        program.direct_calls.count_call = session.count_call
         return RecordRunner(transform, program, table, session, program.lifetime.flush_files).serve
 
     sys.setswitchinterval(_GIL_SWITCH_SECONDS)

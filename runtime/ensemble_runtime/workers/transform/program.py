@@ -47,6 +47,7 @@ class Program:
     """By name, the members that the worker computes itself."""
     is_verified: bool = False
     """Whether the stored check has compared any record."""
+    direct_calls: DirectCalls = field(default_factory=DirectCalls)
 
     @property
     def is_provisional(self) -> bool:
@@ -132,7 +133,7 @@ def _accelerate_direct_calls(program: Program) -> bool:
     if not isinstance(function, PredictFunction) or all(map(_disables_engines, config.members)):
         return False
     postpones = program.is_provisional and bool(config.in_place)
-    calls = DirectCalls()
+    calls = program.direct_calls
     function.before_call = calls.begin_record
     has_trees = calls.attach_estimators(compiles_trees=not postpones)
     return has_trees and postpones

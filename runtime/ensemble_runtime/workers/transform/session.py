@@ -14,6 +14,7 @@ import numpy as np
 
 from ensemble_runtime.combine.disagreement import SIGNALS, output_disagreement
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.sizes import row_stride
 from ensemble_runtime.config.transforms.base import format_member_output
@@ -32,7 +33,7 @@ from ensemble_runtime.shm.transform_channel import (
     Shapes,
     encode_frame,
 )
-from ensemble_runtime.shm.transform_table import CALL_COUNTERS, MEMBER_COUNTERS
+from ensemble_runtime.shm.transform_table import CALL_COUNTERS, MAX_ESTIMATORS, MEMBER_COUNTERS
 from ensemble_runtime.transforms.base import Array, InvalidItemError, ItemTooLargeError, Tensors, TransformError
 from ensemble_runtime.transforms.records import HttpStatusError
 
@@ -56,6 +57,7 @@ class WorkerSession:
         self._paused_nanoseconds = 0
         self._held: list[Reply] = []
         self._members = [member.name for member in arena.config.members]
+        self._call_counters: dict[str, memoryview] = {}
         # The counter continues that of earlier processes, and leaves out the time of loading.
         self._cpu_offset = self._table.cpu_nanoseconds[worker] - time.process_time_ns()
 
@@ -178,12 +180,24 @@ class WorkerSession:
         """Count a call that has run on an original model."""
         self._increment(self._table.original_calls, 1)
 
-    def view_call_counters(self) -> dict[str, memoryview]:
-        """Return the writable counters of each member's calls, by `CallOutcome`."""
-        counters = self._table.call_counters[self.worker]
-        starts = range(0, len(counters), CALL_COUNTERS)
-        views = [counters[start : start + CALL_COUNTERS] for start in starts]
-        return dict(zip(self._members, views, strict=True))
+    def count_call(self, model: str, outcome: CallOutcome) -> None:
+        """Count a call of a member, or of a class of estimators without one."""
+        if model not in self._call_counters:
+            self._call_counters[model] = self._view_call_counters(model)
+        self._call_counters[model][outcome] += 1
+
+    def _view_call_counters(self, model: str) -> memoryview:
+        """An estimator keeps the counters that an earlier process of this worker has given it."""
+        shared_names = self._table.estimator_names[self.worker]
+        with self._counter_lock:
+            estimators = shared_names.get().split()
+            if model not in self._members and model not in estimators:
+                if len(estimators) == MAX_ESTIMATORS:
+                    return memoryview(bytearray(8 * CALL_COUNTERS)).cast("Q")
+                estimators.append(model)
+                shared_names.set(" ".join(estimators))
+        start = [*self._members, *estimators].index(model) * CALL_COUNTERS
+        return self._table.call_counters[self.worker][start : start + CALL_COUNTERS]
 
     def publish_call_times(self, member: int, own_seconds: float, member_seconds: float) -> None:
         """Publish the times of a call that has run both on the model's own method and on its member."""

@@ -5,12 +5,16 @@ from __future__ import annotations
 import pytest
 
 from support.projects import Project
-from support.saving import allow_rounding, predict_concurrently, serve, wait_for_engines
+from support.saving import allow_rounding, predict_concurrently, serve, sum_metric, wait_for_engines
 
 pytestmark = pytest.mark.timeout(600)
 
+CALLS = "ensemble_model_calls_total"
+RECORDS = [{"text": "good " * row + "bad film"} for row in range(20)]
 
-def test_vectorizer_and_sparse_model_are_routed_also_if_they_load_late(tmp_path):
+
+@pytest.fixture
+def project(tmp_path):
     project = Project(tmp_path / "project")
     project.write(
         {
@@ -40,11 +44,31 @@ def test_vectorizer_and_sparse_model_are_routed_also_if_they_load_late(tmp_path)
         joblib.dump(MultinomialNB().fit(vectorizer.transform(texts), [1, 0, 1, 0]), "model.joblib")
         """
     )
-    records = [{"text": "good " * row + "bad film"} for row in range(20)]
-    project.write_records("records.jsonl", records)
-    assert "its parts" in project.save(tmp_path / "saved", "--no-verify")
+    project.write_records("records.jsonl", RECORDS)
+    return project
+
+
+def test_vectorizer_and_sparse_model_are_routed_and_counted_also_if_they_load_late(project, tmp_path):
+    report = project.save(tmp_path / "saved")
+    assert "MultinomialNB, TfidfVectorizer: accelerated without a member" in report
+    assert "as it is" not in report
 
     with serve(tmp_path / "saved" / "ensemble.yaml") as (url, _):
         wait_for_engines(url)
-        assert predict_concurrently(url, records * 5) == allow_rounding(project.predict(records) * 5)
+        before = sum_metric(url, CALLS, member="TfidfVectorizer")
+        assert predict_concurrently(url, RECORDS * 5) == allow_rounding(project.predict(RECORDS) * 5)
+        assert sum_metric(url, CALLS, member="TfidfVectorizer") == before + 100
+        assert sum_metric(url, CALLS, member="MultinomialNB", path="own_method", reason="sample") > 0
         assert ["_BoundRoute", "_BoundRoute"] in predict_concurrently(url, [{"text": "handlers"}] * 8)
+    assert "TfidfVectorizer" in (tmp_path / "saved" / "ensemble.log").read_text().rpartition("ensemblectl predict")[2]
+
+
+def test_member_none_leaves_every_estimator_in_its_library(project, tmp_path):
+    report = project.save(tmp_path / "saved", "--member", "none", "--no-verify")
+    assert "every model runs as it is" in report
+    assert "without a member" not in report
+
+    with serve(tmp_path / "saved" / "ensemble.yaml") as (url, _):
+        predict_concurrently(url, RECORDS * 5)
+        assert predict_concurrently(url, [{"text": "handlers"}] * 8) == [["method", "method"]] * 8
+        assert sum_metric(url, CALLS) == 0

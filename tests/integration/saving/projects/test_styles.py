@@ -331,7 +331,7 @@ def test_batched_script_loads_a_pickle_of_its_main_module_in_each_call(tmp_path)
     folder = shutil.move(project.root / "saved", tmp_path / "saved")
     shutil.rmtree(project.root)
 
-    assert "model: runs as it is, because the code loads it more than once" in report
+    assert "model: has no member, because the code loads it more than once" in report
     assert "data/train.csv" in report
     assert len(read_everything(folder)) < 2**20
     records = [{"age": 20, "calls": 1}, {"age": 35, "calls": None}, {"age": 50, "calls": 3}, {"age": 70, "calls": 9}]

@@ -136,12 +136,12 @@ def test_share_of_accelerated_calls_is_published_for_each_cell(calls, fields):
         cache = ObjectCache()
         cache.observe(PODS, pod("one"))
         async with Runtime() as runtime:
-            runtime.more = {"cells": [{"name": "a@cpu0"}, {"name": "b@cpu0"}], "calls": {"a": calls}}
+            runtime.more = {"cells": [{"name": "a@cpu0"}, {"name": "b@cpu0"}], "calls": {"a": calls, "SVC": calls}}
             observer = PodObserver(cache, lambda _, seen: published.append(seen.engines), runtime.port)
             await poll(observer, 1, lambda: asyncio.sleep(0))
 
     asyncio.run(scenario())
-    assert published == [{("one", "a@cpu0"): fields}]
+    assert published == [{("one", "a@cpu0"): fields, ("one", "@cpu0"): {"estimators": [{"name": "SVC", **fields}]}}]
 
 
 def test_version_mismatches_are_published_once_and_truncated():
