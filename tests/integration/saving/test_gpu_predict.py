@@ -15,7 +15,8 @@ import pytest
 import ensemblectl
 from support.gpu import stub_libraries
 from support.notebooks import run_notebook
-from support.saving import post_record, read_spec, serve
+from support.saving import post_record, read_spec, serve, sum_metric
+from support.testbed.processes import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # the stub computes each operator twice, in Python
 
@@ -107,6 +108,14 @@ def test_folder_serves_without_a_gpu(folder, outcome, name, capfd):
     assert ("may be far slower" in capfd.readouterr().err) == (name == "saved")
 
 
+def wait_for_restarts(url, count):
+    def are_replaced():
+        restarts = sum_metric(url, "ensemble_transform_restarts_total")
+        return restarts == count and sum_metric(url, "ensemble_transform_ready") == 2
+
+    wait_for(are_replaced, f"{count} restarts")
+
+
 def test_workers_compute_on_their_gpu_and_are_replaced_if_they_lose_it(
     folder, outcome, gpu_variables, tmp_path, monkeypatch, new_interpreters
 ):
@@ -118,10 +127,13 @@ def test_workers_compute_on_their_gpu_and_are_replaced_if_they_lose_it(
 
     with serve(folder / "saved/ensemble.yaml") as (url, _):
         log.write_text("")
+        # With integers, the function would fail before its kernel, and leave the stub's fault to the next record.
         for _ in range(2):  # once for each worker
-            assert post_record(url, {"x": [101, 0, 0, 0]}).status_code == 500
+            assert post_record(url, {"x": [101.0, 0.0, 0.0, 0.0]}).status_code == 500
+        wait_for_restarts(url, 2)
         for _ in range(2):  # the function catches this error
-            assert post_record(url, {"x": [201, 0, 0, 0]}).json()["predictions"] == [[0, 0, 0]]
+            assert post_record(url, {"x": [201.0, 0.0, 0.0, 0.0]}).json()["predictions"] == [[0, 0, 0]]
+        wait_for_restarts(url, 4)
         served = [post_record(url, record).json()["predictions"][0] for record in outcome["records"]]
     np.testing.assert_allclose(served, outcome["saved"]["results"], atol=1e-6)
     assert set(log.read_text().splitlines()) == {"cuda torch.float16"}

@@ -158,9 +158,11 @@ class RecordRunner:
             self._table.items[self._worker] += count
             if self._transform.calls_members:
                 self._begin(opened, count, settings)
-            self._run_open_tasks(opened, context)
-            if self._flush_files is not None:
-                self._flush_files()
+            try:
+                self._run_open_tasks(opened, context)
+            finally:  # a worker that has lost its GPU exits without closing the files
+                if self._flush_files is not None:
+                    self._flush_files()
         session.send_held()
         return count
 
