@@ -143,7 +143,8 @@ def _write_folder(
     warnings += plain.prober.list_warnings()
     has_models = plain.definition.predict is None or bool(observation.originals)
     if has_models:
-        warnings += list_limits(signature, has_originals=(draft / ORIGINALS).exists() or bool(observation.originals))
+        takes_any_rows = signature.results is not None and not signature.is_batched and (draft / ORIGINALS).exists()
+        warnings += list_limits(signature, has_originals=takes_any_rows or bool(observation.originals))
     warnings += describe_columns(signature)
 
     # The server is compared with the stored results, and those with the user's own. The sum bounds the whole.

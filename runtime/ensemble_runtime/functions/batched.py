@@ -6,7 +6,7 @@ groups share a call of the members. `preprocess` and `merge` serve the commands 
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -48,9 +48,11 @@ class _Group(NamedTuple):
 
     positions: Array
     table: Table
+    arguments: dict[int, Any]
+    """The result of each preprocessing function that has run, by its index."""
 
     def divide(self, parts: Sequence[Array]) -> list[_Group]:
-        return [_Group(self.positions[rows], self.table.select(rows)) for rows in parts]
+        return [_Group(self.positions[rows], self.table.select(rows), {}) for rows in parts]
 
 
 class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[FunctionsOptions]):
@@ -124,8 +126,14 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
     def _run_table(self, table: Table, owners: Array, context: RunContext) -> BatchResult:
         """`owners` has the position of each record among all that run together."""
         if self._keeps_state:
-            return self._run_groups_in_turn(table, owners, context)
-        groups, rows = self._preprocess_table(table)
+            return self._run_groups_in_turn(self._preprocess_groups(_list_groups(table)), owners, context)
+        prepared = list(self._preprocess_groups(_list_groups(table)))
+        for group, own_rows in prepared:
+            unfit = self._find_domain_error(group.table, own_rows, group.arguments, context)
+            if unfit is not None:  # the gateway cannot join the outputs of cells with others
+                parts = [self._run_on_originals(each, context, unfit) for each, _ in prepared]
+                return _join_results(list(chain.from_iterable(parts)))
+        groups, rows = _join_rows(prepared)
         outputs = context.members.predict(MemberCall(rows, owners=owners.tolist()))
         if self._last_function is None:
             return BatchResult(None, outputs)
@@ -135,31 +143,47 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
             finished += self._finish_group(group, own_outputs, context)
         return _join_results(finished)
 
-    def _run_groups_in_turn(self, table: Table, owners: Array, context: RunContext) -> BatchResult:
+    def _run_groups_in_turn(
+        self, prepared: Iterable[tuple[_Group, Tensors]], owners: Array, context: RunContext
+    ) -> BatchResult:
         """Finish each group before the next one replaces what its preprocessing has left behind."""
         finished = []
-        for group, rows in self._preprocess_groups(_list_groups(table)):
-            outputs = context.members.predict(MemberCall(rows, owners=owners[group.positions].tolist()))
-            finished += self._finish_group(group, outputs, context)
+        for group, rows in prepared:
+            unfit = self._find_domain_error(group.table, rows, group.arguments, context)
+            if unfit is None:
+                outputs = context.members.predict(MemberCall(rows, owners=owners[group.positions].tolist()))
+                finished += self._finish_group(group, outputs, context)
+            else:
+                finished += self._run_on_originals(group, context, unfit)
         return _join_results(finished)
+
+    def _run_on_originals(
+        self, group: _Group, context: RunContext, unfit: EnsembleError
+    ) -> list[tuple[Array, BatchResult]]:
+        """Like `_finish_group`, with the outputs of the original models."""
+        count = group.table.count
+        if count > 1 and any(member.runs_alone for member in self.layout.members):
+            rows = group.divide(list(np.arange(count)[:, np.newaxis]))
+            return list(chain.from_iterable(self._run_on_originals(row, context, unfit) for row in rows))
+        outputs = self._to_outputs(self._call_originals(group.table, group.arguments, context, unfit), context, unfit)
+        if self._last_function is None:
+            return [(group.positions, BatchResult(None, outputs))]
+        return self._finish_group(group, outputs, context)
 
     def _preprocess_table(self, table: Table) -> tuple[list[_Group], Tensors]:
         """Return the groups, and the rows of all records in their order."""
-        groups, rows = zip(*self._preprocess_groups(_list_groups(table)), strict=True)
-        if len(groups) == 1:
-            return list(groups), rows[0]
-        return list(groups), concatenate(list(rows), [group.positions for group in groups])
+        return _join_rows(self._preprocess_groups(_list_groups(table)))
 
     def _preprocess_groups(self, groups: Sequence[_Group]) -> Iterator[tuple[_Group, dict[str, Array]]]:
         for group in groups:
             try:
-                yield group, self._make_batch_rows(group.table)
+                yield group, self._make_batch_rows(group)
             except PermutedRowsError as error:
                 yield from self._preprocess_groups(group.divide(error.groups))
 
-    def _make_batch_rows(self, records: RecordArguments) -> dict[str, Array]:
+    def _make_batch_rows(self, group: _Group) -> dict[str, Array]:
         try:
-            return self._make_rows(records, {})
+            return self._make_rows(group.table, group.arguments)
         except UnfitRowsError as unfit:
             raise unfit.error from unfit.__cause__
 
@@ -172,7 +196,7 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
         finished = []
         for part, rows in parts:
             if self._keeps_state:
-                self._make_batch_rows(part.table)
+                self._make_batch_rows(part)
             finished += self._finish_group(part, select_rows(outputs, rows), context)
         return finished
 
@@ -235,9 +259,16 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
 
 
 def _list_groups(table: Table) -> list[_Group]:
-    whole = _Group(np.arange(table.count), table)
+    whole = _Group(np.arange(table.count), table, {})
     parts = table.group_by_dtypes()
     return [whole] if parts is None else whole.divide(parts)
+
+
+def _join_rows(prepared: Iterable[tuple[_Group, dict[str, Array]]]) -> tuple[list[_Group], Tensors]:
+    groups, rows = zip(*prepared, strict=True)
+    if len(groups) == 1:
+        return list(groups), rows[0]
+    return list(groups), concatenate(list(rows), [group.positions for group in groups])
 
 
 def _to_whole_results(texts: Sequence[bytes]) -> Tensors:

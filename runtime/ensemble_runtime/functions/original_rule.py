@@ -7,7 +7,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from ensemble_runtime.combine.disagreement import SIGNAL_OUTPUTS, output_disagreement
 from ensemble_runtime.combine.outputs import combine_outputs
+from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.config.transforms.spec import Transformable
 from ensemble_runtime.members.postprocess import add_postprocessing, read_outputs
@@ -23,7 +25,7 @@ class _ComputedModel:
 
 
 def apply_rule(ensemble: Transformable, by_member: Mapping[str, Tensors]) -> Tensors:
-    """Return the combined outputs and each member's own, given the rows that each model has returned.
+    """Return the combined outputs, each member's own and their disagreement, given each model's rows.
 
     Raises:
         TransformError: The manifest has a member or a stacking model that `save` has not written.
@@ -46,5 +48,11 @@ def apply_rule(ensemble: Transformable, by_member: Mapping[str, Tensors]) -> Ten
         specs.append(spec.model_copy(update={"shape": stacked.shape[2:]}))
         for member, own_rows in zip(members, stacked, strict=True):
             outputs[format_member_output(spec.name, member.name)] = own_rows
-    combined = combine_outputs(specs, ensemble.combination, [member.weight for member in members], values)
+    weights = [member.weight for member in members]
+    compared = compared_output(specs)
+    if compared is not None:
+        spec = specs[compared]
+        predictions = (ensemble.combination.of(spec) if spec.kind else ensemble.combination).predictions
+        outputs |= zip(SIGNAL_OUTPUTS, output_disagreement(spec, values[compared], weights, predictions).T, strict=True)
+    combined = combine_outputs(specs, ensemble.combination, weights, values)
     return outputs | {spec.name: rows for spec, rows in zip(specs, combined, strict=True)}

@@ -1,6 +1,6 @@
 """Holds the models as the user has passed them, for the calls that do not fit their members.
 
-For `combine` and `postprocess`, a transform worker loads one when it is first needed, and computes on the CPU. It
+Unless `predict` holds them itself, a transform worker loads one when it is first needed, and computes on the CPU. It
 keeps only as many as fit into `budget_bytes`, which the profile of the transforms includes.
 """
 

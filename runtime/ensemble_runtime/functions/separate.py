@@ -1,19 +1,33 @@
-"""Runs preprocessing functions before the members, and `combine` or `postprocess` after them: one round of calls."""
+"""Runs preprocessing functions before the members, and `combine` or `postprocess` after them: one round of calls.
+
+Whatever the functions are, rows beyond the domain of some member run on the original models instead.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from copy import deepcopy
+from functools import partial
 from itertools import product, starmap
 from numbers import Real
 from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.combine.disagreement import SIGNAL_OUTPUTS
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.transforms.base import format_member_output, is_member_output
-from ensemble_runtime.config.transforms.functions import FunctionsOptions
-from ensemble_runtime.functions.layout import FunctionLayout, MemberLayout
+from ensemble_runtime.config.transforms.functions import ORIGINALS_ROLE, FunctionsOptions
+from ensemble_runtime.devices.placement import apply_placement
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.functions.archive import MODULES_KEY, PLACEMENT_KEY
+from ensemble_runtime.functions.calls import call_model
+from ensemble_runtime.functions.layout import FunctionLayout, MemberLayout, Structure
+from ensemble_runtime.functions.original_rule import apply_rule
+from ensemble_runtime.functions.originals import OriginalModels
 from ensemble_runtime.functions.records import Items, RecordArguments, select_arguments
 from ensemble_runtime.functions.row_order import check_row_order
 from ensemble_runtime.functions.rows import SAVE_AGAIN, UnfitRowsError
@@ -26,11 +40,18 @@ from ensemble_runtime.transforms.base import (
     Tensors,
     TransformContext,
     TransformError,
+    add_batch_axis,
 )
 from ensemble_runtime.transforms.checks import convert_errors
+from ensemble_runtime.transforms.records import RunContext
+
+_NETWORK_LIBRARY_BYTES = 2**27
+"""A pod reserves twice the profiled memory, which is then about that of importing torch."""
 
 MemberValues = Mapping[str | None, Any]
 """The first argument of the last function: under None for the result, and under a member's name for its own."""
+OriginalResults = Mapping[str, tuple[Structure, list[Array]]]
+"""The flattened output of each original model, by its name."""
 
 
 class SeparateFunctions(SavedFunctions):
@@ -40,6 +61,13 @@ class SeparateFunctions(SavedFunctions):
         super().__init__(options, context)
         self._copies = [ColumnCopy.find(self.layout.record, function) for function in self.layout.functions]
         self._first_tensors = {member.name: member.arguments.tensors[0] for member in self.layout.members}
+        self._originals = None
+        if ORIGINALS_ROLE in context.files:
+            self._originals = OriginalModels(context.files[ORIGINALS_ROLE], self._objects[MODULES_KEY])
+            self.reserved_bytes = self._originals.budget_bytes
+            has_networks = any(member.call.float_dtype for member in self.layout.members)
+            if has_networks and "torch" not in sys.modules:
+                self.reserved_bytes += _NETWORK_LIBRARY_BYTES
 
     def select_part_outputs(self, wanted: frozenset[str]) -> frozenset[str]:
         """A member's result is that of `postprocess` for all its own outputs."""
@@ -114,6 +142,72 @@ class SeparateFunctions(SavedFunctions):
             message = f"member '{member.name}' gets {count} rows, unlike for the sample; {SAVE_AGAIN}"
             raise UnfitRowsError(TransformError(message))
 
+    def _find_domain_error(
+        self, items: RecordArguments, rows: Tensors, arguments: dict[int, Any], context: RunContext
+    ) -> EnsembleError | None:
+        """Return the error for rows that need the original models, in case those reject them too."""
+        if self._originals is None:
+            return None
+        for member in self.layout.members:
+            if context.members.is_in_domain(
+                member.member, rows, partial(self._get_arguments, member, items, arguments)
+            ):
+                continue
+            if self._originals.has_same_members(context.read_ensemble() or self.context.ensemble):
+                return InvalidItemError(f"member '{member.name}' gets a value beyond its domain")
+        return None
+
+    def _get_arguments(self, member: MemberLayout, items: RecordArguments, arguments: dict[int, Any]) -> Any:
+        """Return the result of a member's preprocessing function, which runs now unless it is in `arguments`."""
+        index = [function.arguments for function in self.layout.functions].index(member.arguments)
+        if index not in arguments:
+            arguments[index] = self._preprocess(index, items)
+        return arguments[index]
+
+    def _call_originals(
+        self, items: RecordArguments, arguments: dict[int, Any], context: RunContext, unfit: EnsembleError
+    ) -> OriginalResults:
+        """`unfit` says why the members cannot compute these items."""
+        results = {}
+        with _blaming_rows(unfit):
+            for member in self.layout.members:
+                results[member.name] = self._call_original(
+                    member, self._get_arguments(member, items, arguments), context
+                )
+        return results
+
+    def _call_original(
+        self, member: MemberLayout, arguments: Any, context: RunContext
+    ) -> tuple[Structure, list[Array]]:
+        assert self._originals is not None
+        context.members.count_original_call()
+        objects = self._originals.load(member.name, context.read_ensemble() or self.context.ensemble)
+        with apply_placement(objects[PLACEMENT_KEY]):
+            if member.call.float_dtype is None:  # a network's arguments are copied when they are converted
+                arguments = deepcopy(arguments)
+            if "preprocess" in objects:
+                arguments = objects["preprocess"](arguments)
+            return call_model(objects["model"], member.call, arguments, keeps_objects=member.output.is_serialized)
+
+    def _to_outputs(self, results: OriginalResults, context: RunContext, unfit: EnsembleError) -> Tensors:
+        """Return what `Members.predict` would."""
+        by_member = {}
+        outputs: dict[str, Array] = {}
+        with _blaming_rows(unfit):
+            for member in self.layout.members:
+                tensors = dict(zip(member.output.tensors, results[member.name][1], strict=True))
+                by_member[member.member] = add_batch_axis(tensors) if member.wraps_output else tensors
+                outputs |= name_member_results(by_member[member.member], member.member)
+            if self.options.reads_members:
+                return outputs
+            ensemble = context.read_ensemble() or self.context.ensemble
+            assert ensemble is not None
+            combined = apply_rule(ensemble, by_member)
+        if not self.options.postprocess:
+            return combined
+        wanted = self.select_part_outputs(context.wanted).union(SIGNAL_OUTPUTS)
+        return {name: values for name, values in combined.items() if name in wanted}
+
     def _decode_outputs(self, outputs: Tensors, counts: Mapping[str, int] | None = None) -> MemberValues:
         """`counts` has the rows of each input without its padding, if there may be any."""
         counts = counts or {}
@@ -143,6 +237,15 @@ class SeparateFunctions(SavedFunctions):
         if items.count > 1:
             check_row_order(result, items.count)
         return result
+
+
+@contextmanager
+def _blaming_rows(unfit: EnsembleError) -> Iterator[None]:
+    """Raise any exception of the block as the error of the rows that did not fit."""
+    try:
+        yield
+    except Exception as error:  # the user's models may raise anything
+        raise type(unfit)(f"{unfit}; the original model fails too, with {summarize_error(error)}") from error
 
 
 def _replace_none(arguments: Any) -> Array | None:

@@ -7,24 +7,14 @@ each record from its start to its end.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from copy import deepcopy
 from dataclasses import dataclass
-from functools import partial
 from itertools import chain
 from typing import Any
 
-from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.combine.disagreement import SIGNAL_OUTPUTS
-from ensemble_runtime.config.transforms.functions import ORIGINALS_ROLE, FunctionsOptions
-from ensemble_runtime.devices.placement import apply_placement
-from ensemble_runtime.functions.archive import MODULES_KEY, PLACEMENT_KEY
-from ensemble_runtime.functions.calls import call_model
-from ensemble_runtime.functions.layout import MemberLayout, Structure
-from ensemble_runtime.functions.original_rule import apply_rule
-from ensemble_runtime.functions.originals import OriginalModels
+from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.functions.predict.state import ModelState
 from ensemble_runtime.functions.records import Items, RecordArguments
 from ensemble_runtime.functions.result_writer import RecordResult
@@ -41,8 +31,6 @@ from ensemble_runtime.functions.transform import (
     describe_failure,
 )
 from ensemble_runtime.transforms.base import (
-    Array,
-    InvalidItemError,
     Split,
     Tensors,
     TransformContext,
@@ -58,8 +46,6 @@ from ensemble_runtime.transforms.records import (
 )
 from ensemble_runtime.verification.known_outputs import KnownOutputs
 
-_NETWORK_LIBRARY_BYTES = 2**27
-"""A pod reserves twice the profiled memory, which is then about that of importing torch."""
 _MAX_COMPARED_BYTES = 2**21
 """If the last function can read more, comparing it for each record would cost more than a shared call saves."""
 _MAX_SHARING_RECORDS = 64
@@ -67,7 +53,7 @@ _MAX_SHARING_RECORDS = 64
 
 @dataclass(slots=True)
 class _Prepared:
-    """A record after its preprocessing. It has one of `rows`, `values` and `error`."""
+    """A record after its preprocessing. It has one of `rows`, `values`, `outputs` and `error`."""
 
     record: RecordArguments
     position: int
@@ -75,12 +61,14 @@ class _Prepared:
     counts: Mapping[str, int] | None = None
     """The rows of each input without their padding."""
     values: MemberValues | None = None
-    """The outputs of the original models, if the rows do not fit the members."""
+    """The outputs of the original models for `combine`, if the rows do not fit the members."""
+    outputs: Tensors | None = None
+    """Those of the rule in that case."""
     error: Exception | None = None
 
 
 class ItemFunctions(SeparateFunctions, SavedRecordFunctions):
-    """Has the original models for the rows that do not fit."""
+    """With a last function, the original models also compute the rows that the tensors cannot hold."""
 
     def __init__(self, options: FunctionsOptions, context: TransformContext) -> None:
         super().__init__(options, context)
@@ -91,13 +79,6 @@ class ItemFunctions(SeparateFunctions, SavedRecordFunctions):
         """All that the last function can read. The sample may lack the branch on which it reads a record's state."""
         if self._state is not None and self._state.compared_bytes > _MAX_COMPARED_BYTES:
             self._keeps_state = True
-        self._originals = None
-        if ORIGINALS_ROLE in context.files:
-            self._originals = OriginalModels(context.files[ORIGINALS_ROLE], self._objects[MODULES_KEY])
-            self.reserved_bytes = self._originals.budget_bytes
-            has_networks = any(member.call.float_dtype for member in self.layout.members)
-            if has_networks and "torch" not in sys.modules:
-                self.reserved_bytes += _NETWORK_LIBRARY_BYTES
 
     def run_requests(self, requests: Requests, context: RunContext) -> Iterator[RequestOutcome]:
         """See `SavedRecordFunctions.run_requests`."""
@@ -143,29 +124,19 @@ class ItemFunctions(SeparateFunctions, SavedRecordFunctions):
         try:
             try:
                 rows, counts = self._make_padded_rows(record, arguments)
-                self._check_domains(record, rows, arguments, context)
+                unfit = self._find_domain_error(record, rows, arguments, context)
+            except UnfitRowsError as error:
+                if self._originals is None or self._last_function is None:
+                    raise error.error from error.__cause__
+                unfit = error.error
+            if unfit is None:
                 return _Prepared(record, position, rows, counts)
-            except UnfitRowsError as unfit:
-                return _Prepared(record, position, values=self._compute_on_originals(record, arguments, context, unfit))
+            results = self._call_originals(record, arguments, context, unfit)
+            if self.options.reads_members:  # they need not fit any tensors
+                return _Prepared(record, position, values={None: {name: rebuild(*results[name]) for name in results}})
+            return _Prepared(record, position, outputs=self._to_outputs(results, context, unfit))
         except Exception as error:  # the worker reports it, and continues with the next record
             return _Prepared(record, position, error=error)
-
-    def _check_domains(
-        self, record: RecordArguments, rows: Tensors, arguments: dict[int, Any], context: RunContext
-    ) -> None:
-        """Raise `UnfitRowsError` for rows beyond a member's domain, if the original models can compute them."""
-        if self._originals is None or self._last_function is None:
-            return
-
-        def get_argument(member: MemberLayout) -> Any:
-            index = [function.arguments for function in self.layout.functions].index(member.arguments)
-            return arguments[index] if index in arguments else self._preprocess(index, record)
-
-        for member in self.layout.members:
-            if context.members.is_in_domain(member.member, rows, partial(get_argument, member)):
-                continue
-            if self._originals.has_same_members(context.read_ensemble() or self.context.ensemble):
-                raise UnfitRowsError(InvalidItemError(f"member '{member.name}' gets a value beyond its domain"))
 
     def _make_padded_rows(self, record: RecordArguments, arguments: dict[int, Any]) -> tuple[Tensors, dict[str, int]]:
         """Return as many rows for each input, and the number of each without its padding."""
@@ -197,6 +168,7 @@ class ItemFunctions(SeparateFunctions, SavedRecordFunctions):
             raise prepared.error
         if prepared.values is not None:
             return self._make_result(prepared.values, prepared.record, context)
+        outputs = outputs or prepared.outputs
         if outputs is None:
             assert prepared.rows is not None
             outputs = context.members.predict(MemberCall(prepared.rows))
@@ -224,53 +196,6 @@ class ItemFunctions(SeparateFunctions, SavedRecordFunctions):
     def _call_for_record(self, value: Any, record: RecordArguments) -> Any:
         result = self._call_last_function(value, record)
         return self._results.split_batch(result, 1)[0] if self.layout.takes_frames else result
-
-    def _compute_on_originals(
-        self, record: RecordArguments, arguments: dict[int, Any], context: RunContext, unfit: UnfitRowsError
-    ) -> MemberValues:
-        """Return what `_decode_outputs` would, or raise the error of the rows if the models reject them too."""
-        if self._originals is None or self._last_function is None:
-            raise unfit.error from unfit.__cause__
-        try:
-            outputs = {}
-            for index, function in enumerate(self.layout.functions):
-                if index not in arguments:
-                    arguments[index] = self._preprocess(index, record)
-                for member in self.layout.members:
-                    if member.arguments == function.arguments:
-                        outputs[member.name] = self._call_original(member, arguments[index], context)
-            if self.options.postprocess:
-                return self._combine_originals(outputs, context)
-        except Exception as error:  # the user's models may raise anything
-            cause = f"the original model fails too, with {summarize_error(error)}"
-            raise type(unfit.error)(f"{unfit.error}; {cause}") from error
-        return {None: {member.name: rebuild(*outputs[member.name]) for member in self.layout.members}}
-
-    def _call_original(
-        self, member: MemberLayout, arguments: Any, context: RunContext
-    ) -> tuple[Structure, list[Array]]:
-        assert self._originals is not None
-        context.members.count_original_call()
-        objects = self._originals.load(member.name, context.read_ensemble() or self.context.ensemble)
-        with apply_placement(objects[PLACEMENT_KEY]):
-            if member.call.float_dtype is None:  # a network's arguments are copied when they are converted
-                arguments = deepcopy(arguments)
-            if "preprocess" in objects:
-                arguments = objects["preprocess"](arguments)
-            return call_model(objects["model"], member.call, arguments, keeps_objects=member.output.is_serialized)
-
-    def _combine_originals(
-        self, outputs: Mapping[str, tuple[Structure, list[Array]]], context: RunContext
-    ) -> MemberValues:
-        by_member = {}
-        for member in self.layout.members:
-            tensors = dict(zip(member.output.tensors, outputs[member.name][1], strict=True))
-            by_member[member.member] = add_batch_axis(tensors) if member.wraps_output else tensors
-        ensemble = context.read_ensemble() or self.context.ensemble
-        assert ensemble is not None
-        combined = apply_rule(ensemble, by_member)
-        wanted = self.select_part_outputs(context.wanted)
-        return self._decode_outputs({name: values for name, values in combined.items() if name in wanted})
 
     def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
         """See `Transform.split`."""

@@ -3,6 +3,7 @@
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
@@ -176,6 +177,7 @@ def make_models():
 
 
 MODELS = make_models()
+WITH_ORIGINALS = ("sparse-forest", "xgboost", "xgboost-fixed", "signal", "standardized", "fields")
 
 
 def fit(estimator, make_argument):
@@ -249,6 +251,19 @@ class OneEngine(Members):
             return {}
         names = [format_member_output(spec.name, member) for spec in self._target.outputs]
         return dict(zip(names, outputs, strict=False))
+
+
+class RowRecorder(Members):
+    """Keeps the rows of each call, whatever their values, and leaves the call to the own method."""
+
+    runs_side_by_side = False
+
+    def __init__(self):
+        self.calls = []
+
+    def predict(self, call):
+        self.calls.append({name: values.copy() for name, values in call.rows.items()})
+        return {}
 
 
 class Saved:
@@ -335,9 +350,37 @@ def test_engines_of_a_torch_file_have_the_outcome_of_torch(scripted):
     assert_engines_equal_reference(*scripted, Draw.to_signal)
 
 
-@pytest.mark.parametrize("name", ["forest", "monotonic", "boosting", "adaboost", "bagging", "vote", "catboost"])
-def test_engines_of_a_tabular_file_have_the_outcome_of_its_library(saved, name):
-    assert_engines_equal_reference(saved.targets[name], saved.engines[name], Draw.to_array)
+@pytest.mark.parametrize("name", MODELS)
+def test_engines_of_any_file_have_the_outcome_of_its_reference_model(saved, name):
+    """A member from a model file has no own method, so its engines must keep to their domains themselves."""
+    model, make_argument = MODELS[name]
+    target = saved.targets[name]
+    recorder = RowRecorder()
+    with saved.router.install(), saved.router.activate(RecordCalls(recorder)):
+        for draw in draw_calls():
+            find_outcome(call_model, model, make_argument(draw))
+    assert len(recorder.calls) > CALLS / 2
+
+    def predict(built, rows):
+        return built.predict([rows[spec.name].astype(spec.numpy) for spec in target.inputs])[0]
+
+    for rows in recorder.calls:
+        expected = find_outcome(predict, target.model, rows)
+        for engine, built in saved.engines[name].items():
+            assert_same_outcome(find_outcome(predict, built, rows), expected, (engine, rows))
+
+
+@pytest.mark.parametrize("name", [name for name in MODELS if name not in WITH_ORIGINALS])
+def test_file_that_needs_no_original_has_the_outcome_of_the_own_method(saved, name):
+    """Except within `predict`, such a member also gets the calls beyond its domain."""
+    model, make_argument = MODELS[name]
+    target = saved.targets[name]
+    members = OneEngine({name: SimpleNamespace(contains=lambda *_: True)}, target, target.model)
+    for draw in draw_calls():
+        expected = find_outcome(call_model, model, make_argument(draw))
+        with saved.router.install(), saved.router.activate(RecordCalls(members)):
+            assert_same_outcome(find_outcome(call_model, model, make_argument(draw)), expected, draw)
+    assert members.outcomes[members.served] > 0
 
 
 @pytest.mark.parametrize(

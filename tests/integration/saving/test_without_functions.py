@@ -136,18 +136,22 @@ def test_strict_encoder_gets_only_numbers_that_it_knows(tmp_path, column):
     assert set(map(float, spec.inputs[0].examples)) <= set(table[column])
 
 
-def test_network_reads_the_tensor_of_a_record(tmp_path):
+def test_network_reads_the_pixels_of_a_record(tmp_path):
     import torch
 
-    network = torch.nn.Linear(3, 2).eval()
-    rows = np.linspace(-1, 1, 12).reshape(4, 3)
+    class Network(torch.nn.Linear):
+        def forward(self, pixels):
+            return super().forward(pixels / 255)
+
+    network = Network(3, 2).eval()
+    rows = np.arange(12, dtype=np.uint8).reshape(4, 3)
 
     _, spec = save(tmp_path, network, [{"signal": row} for row in rows])
 
     assert not spec.custom_code_fields
-    assert [(tensor.name, tensor.datatype) for tensor in spec.inputs] == [("signal", "FP64")]
+    assert [(tensor.name, tensor.datatype) for tensor in spec.inputs] == [("signal", "UINT8")]
     (served,) = ServedTable(spec).models[0].predict([rows])
-    np.testing.assert_allclose(served, network(torch.tensor(rows).float()).detach().numpy(), atol=1e-5)
+    np.testing.assert_allclose(served, network(torch.tensor(rows)).detach().numpy(), atol=1e-5)
 
 
 def read_hour(table):

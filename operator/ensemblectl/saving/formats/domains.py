@@ -6,7 +6,7 @@ from typing import Any
 
 from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.config.model_description import FeatureUse
-from ensemble_runtime.functions.layout import MemberLayout
+from ensemble_runtime.functions.layout import Form, MemberLayout
 from ensemblectl.saving.formats.stored import StoredMember
 
 
@@ -14,6 +14,13 @@ def add_domain(member: MemberLayout, stored: StoredMember) -> MemberLayout:
     """Return the layout with the ranges of its indices, and with the categories beyond which its library differs."""
     changes = {"index_ranges": stored.index_ranges, "known_categories": _list_xgboost_categories(member, stored)}
     return member.model_copy(update=changes)
+
+
+def needs_original(member: MemberLayout, stored: StoredMember) -> bool:
+    """Return whether the file differs from its model beyond its domain. Any other runs in the model's own library."""
+    has_sparse_rows = any(leaf.form is Form.SPARSE for leaf in member.arguments.leaves)
+    is_export = stored.source["format"] == ModelFormat.ONNX
+    return is_export or has_sparse_rows or bool(_list_xgboost_categories(member, stored))
 
 
 def _list_xgboost_categories(member: MemberLayout, stored: StoredMember) -> dict[int, tuple[Any, ...]]:

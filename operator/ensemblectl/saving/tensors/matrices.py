@@ -124,11 +124,6 @@ def _list_matrices(layout: EnsembleLayout) -> Iterator[tuple[str, Matrix]]:
                 yield function.name, leaf.matrix
 
 
-def has_sparse_rows(layout: EnsembleLayout) -> bool:
-    """Return whether some member gets a sparse matrix."""
-    return any(matrix.is_sparse for _, matrix in _list_matrices(layout))
-
-
 def describe_entry_limits(layout: EnsembleLayout) -> Iterator[str]:
     """Warn of each sparse matrix whose rows could have more entries than its tensors hold."""
     for function, matrix in _list_matrices(layout):

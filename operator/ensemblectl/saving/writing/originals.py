@@ -37,7 +37,7 @@ def _write_originals(folder: Path, models: Sequence[Model], digests: Mapping[str
 def write_originals(
     folder: Path, definition: Definition, members: Sequence[Mapping[str, Any]], warnings: list[str]
 ) -> dict[str, Any] | None:
-    """Return the entry of the file for `combine` or `postprocess`, or None. `members` are those of the manifest.
+    """Return the entry of the file, or None. `members` are those of the manifest.
 
     Its packages are not pinned, so that exported networks still serve from an image without their library.
     """
@@ -49,7 +49,10 @@ def write_originals(
             _write_originals(folder, definition.models, digests)
     except SaveError as error:
         (folder / ORIGINALS).unlink()
-        warnings.append(f"a record whose rows do not fit the members' inputs will fail; the cause: {error}")
+        warnings.append(
+            "a record whose rows do not fit the members' inputs will fail, and one beyond their domain may get "
+            f"another result; the cause: {error}"
+        )
         return None
     captures.check_credentials()
     return describe_file(folder / ORIGINALS, folder)

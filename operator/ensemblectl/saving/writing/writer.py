@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -15,13 +15,12 @@ from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout, Form,
 from ensemble_runtime.tables.frames import has_pandas_values
 from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names
-from ensemblectl.saving.formats.domains import add_domain
+from ensemblectl.saving.formats.domains import add_domain, needs_original
 from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.saving.observing.observation import Observation
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.progress import Progress
-from ensemblectl.saving.tensors.matrices import has_sparse_rows
 from ensemblectl.saving.tensors.signature import Signature
 from ensemblectl.saving.writing.conversion import convert_models
 from ensemblectl.saving.writing.folder import FUNCTIONS, MANIFEST, MEMBERS, SAMPLES
@@ -91,7 +90,9 @@ class FolderWriter:
             spec["transforms"][0]["options"]["stateful"] = True
         if self.observation.gpu is not None:
             spec["transforms"][0]["options"]["gpu"] = self.observation.gpu.model_dump(by_alias=True)
-        originals = self._write_originals(spec["members"], warnings)
+        originals = None
+        if self._needs_originals(members):
+            originals = write_originals(self.folder, definition, spec["members"], warnings)
         if originals is not None:
             spec["transforms"][0]["files"][ORIGINALS_ROLE] = originals
         if explanation is not None:
@@ -114,16 +115,14 @@ class FolderWriter:
         manifest.write_text(format_manifest(self.name, spec | {"verification": verification}), "utf-8")
         return samples
 
-    def _write_originals(self, members: Sequence[Mapping[str, Any]], warnings: list[str]) -> dict[str, Any] | None:
+    def _needs_originals(self, members: Sequence[StoredMember]) -> bool:
+        """Return whether some call may fit no member. Otherwise the file would only double the folder's size."""
         definition = self.observation.plain.definition
-        if definition.predict is not None:
-            return None  # the function's pickle has them
-        has_only_estimators = all(model.is_bare_estimator for model in definition.models)
-        # A vocabulary may outgrow its rows later, and no file can be added in place.
-        has_fixed_sizes = has_only_estimators and not has_sparse_rows(self.signature.layout)
-        if self.signature.is_batched or definition.combine is None or has_fixed_sizes:
-            return None
-        return write_originals(self.folder, definition, members, warnings)
+        if definition.predict is not None or not self.signature.has_transform:  # the pickle of `predict` has them
+            return False
+        has_fixed_sizes = all(model.is_bare_estimator for model in definition.models)
+        takes_any_rows = definition.combine is not None and not self.signature.is_batched and not has_fixed_sizes
+        return takes_any_rows or any(map(needs_original, self.signature.layout.members, members))
 
     def _write_functions(self, members: Sequence[StoredMember], warnings: list[str]) -> dict[str, Any]:
         definition = self.observation.plain.definition

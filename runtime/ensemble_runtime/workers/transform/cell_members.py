@@ -93,6 +93,11 @@ class CellMembers(GuardedMembers):
             self._calls_until_sample[sample.member] = round(_SAMPLE_INTERVAL * cost)
         return super().record_sample(sample)
 
+    def count_original_call(self) -> None:
+        """The cells have no outputs of this record for the gateway to read."""
+        self.hands_over = False
+        super().count_original_call()
+
     def predict(self, call: MemberCall) -> Tensors:
         """See `Members.predict`.
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+import numpy as np
+
 from ensemble_runtime.backends.trees.features import FeatureReader, FeatureTable
 from ensemble_runtime.config import Member, ModelFormat, TensorSpec
 from ensemble_runtime.config.model_description import FeatureUse
@@ -36,6 +38,7 @@ def connect_member(
     rounds_to_fp32 = stored.source["format"] in _FP32_FORMATS or layout.call.float_dtype == "float32"
 
     if stored.features is None:
+        _check_domain(layout, stored, taken)
         for column in columns.values():
             _check_dtype(column, None, rounds_to_fp32=rounds_to_fp32)
         return _connect_network(layout, stored, taken, inputs)
@@ -45,6 +48,13 @@ def connect_member(
             _check_dtype(columns[reader.column.name], reader, rounds_to_fp32=rounds_to_fp32)
     # The backend finds its columns by itself. Listing them in the member's `columns` would prevent fusion.
     return replace(stored, inputs=[spec.name for spec in inputs])
+
+
+def _check_domain(layout: MemberLayout, stored: StoredMember, taken: Sequence[TensorSpec]) -> None:
+    """Reject an export to which a client can send NaN or an invalid index. Only a transform runs the original."""
+    takes_floats = any(np.dtype(spec.numpy).kind == "f" for spec in taken)
+    if stored.source["format"] == ModelFormat.ONNX and (takes_floats or stored.index_ranges):
+        raise TransformNeededError(f"member '{layout.name}' needs its original for NaN, infinity and invalid indices")
 
 
 def _connect_network(
