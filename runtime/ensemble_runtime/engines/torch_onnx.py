@@ -149,9 +149,17 @@ def export_member(target: ModelTarget, *, reload: bool = False, checks_memory: b
         else:
             module = shared_script(target) if has_torchscript() else model.module
         example = tuple(x.float() if x.is_floating_point() else x for x in model.example_inputs())
-        target.scratch[_ARTIFACT] = export_to_onnx(module, example, model.dynamic_axes(), checks_memory=checks_memory)
+        exported = export_to_onnx(module, example, model.dynamic_axes(), checks_memory=checks_memory)
+        target.scratch[_ARTIFACT] = None if exported is None else _add_nan_checks(exported)
     graph: ExportedGraph | None = target.scratch[_ARTIFACT]
     return graph
+
+
+def _add_nan_checks(graph: ExportedGraph) -> ExportedGraph:
+    """If the export fails, its guard runs the batch in torch, which keeps the NaN."""
+    from ensemble_runtime.backends.onnx.input_checks import add_nan_checks  # it imports onnx
+
+    return graph._replace(model=add_nan_checks(graph.model))
 
 
 def store_export(target: ModelTarget) -> None:

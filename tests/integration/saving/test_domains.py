@@ -127,7 +127,8 @@ class Signal(nn.Module):
 
     def forward(self, x):
         if self.standardizes:
-            x = (x - x.mean(2, keepdim=True)) / x.std(2, keepdim=True)
+            x = x - x.mean(2, keepdim=True)
+            x = x / x.pow(2).mean(2, keepdim=True).sqrt()
         return self.head(self.layers(x))
 
 
@@ -172,12 +173,13 @@ def make_models():
         "signal": (Signal().eval(), Draw.to_signal),
         "standardized": (Signal(standardizes=True).eval(), Draw.to_signal),
         "fields": (Fields().eval(), Draw.to_indices),
+        "tokens": (nn.Sequential(nn.Embedding(6, 3), nn.Flatten(), nn.Linear(6, 1)).eval(), Draw.to_indices),
     }
     return estimators | networks
 
 
 MODELS = make_models()
-WITH_ORIGINALS = ("sparse-forest", "xgboost", "xgboost-fixed", "signal", "standardized", "fields")
+WITH_ORIGINALS = ("sparse-forest", "xgboost", "xgboost-fixed", "signal", "standardized", "fields", "tokens")
 
 
 def fit(estimator, make_argument):
@@ -300,17 +302,25 @@ def saved(tmp_path_factory):
     return Saved(tmp_path_factory.mktemp("domains"))
 
 
+def load_torch_file(folder, name, file_format):
+    """Return a torch file of a manifest, whose reference model is the library."""
+    model, make_argument = MODELS[name]
+    example = make_argument(draw_usual(np.random.default_rng(0), 2))
+    path = folder / f"{name}.pt2"
+    if file_format == "TorchScript":
+        torch.jit.trace(model, example).save(path)
+    else:
+        torch.export.save(torch.export.export(model, (example,), dynamic_shapes=[{0: torch.export.Dim.DYNAMIC}]), path)
+    member = Member.model_validate({"name": name, "model": {"uri": path.as_uri(), "format": file_format}})
+    datatype = "FP32" if example.is_floating_point() else "INT64"
+    inputs = (TensorSpec(name="x", datatype=datatype, shape=example.shape[1:]),)
+    outputs = (TensorSpec(name="y", datatype="FP32", shape=(1,)),)
+    return load_bare_reference(member, (path, None), inputs, outputs)
+
+
 @pytest.fixture(scope="module")
 def scripted(tmp_path_factory):
-    """A TorchScript file of a manifest, whose reference model is the library."""
-    torch.manual_seed(0)
-    path = tmp_path_factory.mktemp("scripted") / "signal.pt"
-    torch.jit.trace(Signal().eval(), torch.ones(2, 1, WIDTH)).save(path)
-    member = Member.model_validate({"name": "signal", "model": {"uri": path.as_uri(), "format": "TorchScript"}})
-    inputs = (TensorSpec(name="x", datatype="FP32", shape=(1, WIDTH)),)
-    outputs = (TensorSpec(name="y", datatype="FP32", shape=(1,)),)
-    target = load_bare_reference(member, (path, None), inputs, outputs)
-    return target, build_engines(target)
+    return build_engines(load_torch_file(tmp_path_factory.mktemp("scripted"), "signal", "TorchScript"))
 
 
 def draw_calls():
@@ -333,21 +343,20 @@ def test_calls_of_a_saved_function_have_the_outcome_of_the_own_method(saved, nam
         assert members.outcomes[CallOutcome.DOMAIN] > 0, (engine, members.outcomes)
 
 
-def assert_engines_equal_reference(target, engines, make_argument):
+@pytest.mark.parametrize("file_format", ["TorchScript", pytest.param("TorchExport", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("name", ["signal", "standardized", "tokens"])
+def test_engines_of_a_torch_file_have_the_outcome_of_torch(tmp_path, name, file_format):
+    target = load_torch_file(tmp_path, name, file_format)
+    engines = build_engines(target)
+    assert "torch.cpu.onnxruntime" in engines
+
     def predict(model, draw):
-        (spec,) = target.inputs
-        rows = np.zeros((len(draw.colors), *spec.shape), spec.numpy)
-        rows[..., :WIDTH] = make_argument(draw)
-        return model.predict([rows])[0]
+        return model.predict([MODELS[name][1](draw).numpy()])[0]
 
     for draw in filter(lambda draw: draw.colors, draw_calls()):
         expected = find_outcome(predict, target.model, draw)
         for engine, model in engines.items():
             assert_same_outcome(find_outcome(predict, model, draw), expected, (engine, draw))
-
-
-def test_engines_of_a_torch_file_have_the_outcome_of_torch(scripted):
-    assert_engines_equal_reference(*scripted, Draw.to_signal)
 
 
 @pytest.mark.parametrize("name", MODELS)
@@ -401,7 +410,7 @@ def test_steps_of_an_estimator_without_a_member_raise_or_have_its_result(name):
 
 
 def test_every_cpu_engine_is_tested(saved, scripted):
-    tested = {engine for engines in (*saved.engines.values(), scripted[1]) for engine in engines}
+    tested = {engine for engines in (*saved.engines.values(), scripted) for engine in engines}
     installed = {name for name in ENGINES.list_names() if name.split(".")[1] in ("cpu", "pipeline", "fusion")}
     assert installed - tested <= UNTESTED_ENGINES
 
