@@ -22,6 +22,7 @@ EXTRAS = {
     "otel": ("opentelemetry",),
     "runtime": (
         "PIL",
+        "a2wsgi",
         "aiohttp",
         "cloudpickle",
         "fsspec",
@@ -33,6 +34,7 @@ EXTRAS = {
         "pynvml",
         "threadpoolctl",
         "urllib3",
+        "uvicorn",
         "uvloop",
     ),
     "export": ("onnxscript", "peft", "sentence_transformers", "timm", "transformers"),
