@@ -10,6 +10,7 @@ from __future__ import annotations
 import dis
 import inspect
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -25,6 +26,7 @@ _LIBRARIES = sys.stdlib_module_names | {
     "PIL", "autogluon", "catboost", "dateutil", "ensemble_runtime", "ensemblectl", "IPython", "ipykernel", "joblib",
     "jupyter_client", "keras", "lightgbm", "loguru", "numba", "numpy", "pandas", "polars", "rich", "scipy", "sklearn",
     "structlog", "tensorflow", "torch", "tornado", "tqdm", "transformers", "xgboost", "zmq",
+    "anyio", "django", "fastapi", "flask", "starlette", "uvicorn", "werkzeug",
 }
 """These read the clock for logs and timings, or on behalf of a caller whose own code shows it."""
 # fmt: on
@@ -32,12 +34,27 @@ _LIBRARIES = sys.stdlib_module_names | {
 
 @contextmanager
 def use_profile_function(function: Callable[[FrameType, str, Any], object]) -> Iterator[None]:
-    """Replace this thread's profile function within the block."""
+    """Replace the profile function of this thread, and of those that start within the block.
+
+    The handlers of a web app run in such threads, and so may the models of any function.
+    """
+    is_active = True
+
+    def profile_thread(frame: FrameType, event: str, argument: Any) -> None:
+        if is_active:
+            function(frame, event, argument)
+        else:  # the thread has outlived the block, and a later one may observe it
+            sys.setprofile(threading.getprofile())
+
     outer = sys.getprofile()
+    outer_of_threads = threading.getprofile()
+    threading.setprofile(profile_thread)
     sys.setprofile(function)
     try:
         yield
     finally:
+        is_active = False
+        threading.setprofile(outer_of_threads)
         if outer is not None and hasattr(outer, "enable"):  # cProfile's object is not callable
             outer.enable()
         else:
@@ -45,7 +62,7 @@ def use_profile_function(function: Callable[[FrameType, str, Any], object]) -> I
 
 
 class ClockWatch:
-    """Observes the code that runs in this thread."""
+    """Observes the code that runs in this thread, and in those that it starts."""
 
     def __init__(self) -> None:
         self.has_read_clock = False

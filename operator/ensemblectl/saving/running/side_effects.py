@@ -11,7 +11,6 @@ import io
 import os
 import socket
 import sqlite3
-import sys
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -60,7 +59,6 @@ class SideEffectWatch:
     def __init__(self) -> None:
         self.effect: str | None = None
         """A phrase such as "starts a process"."""
-        self._is_active = False
         self._temporary: set[Path] = set()
         """The files and folders from `tempfile`."""
         self._written: set[Path] = set()
@@ -70,15 +68,10 @@ class SideEffectWatch:
     @contextmanager
     def observe(self) -> Iterator[None]:
         """Set `effect` if the block has one, even if it fails. A file that it removes again is none."""
-        outer = threading.getprofile()
-        threading.setprofile(self._handle_call)
-        self._is_active = True
         try:
             with receive_audit_events(self._handle_event), use_profile_function(self._handle_call):
                 yield
         finally:
-            self._is_active = False
-            threading.setprofile(outer)
             left = sorted(filter(self.is_lasting_file, self._written))
             self._written = set()
             if left:
@@ -124,8 +117,6 @@ class SideEffectWatch:
                 self._check_stream(function.__self__)
             elif name in _DATABASE_METHODS:
                 self._check_statement(function.__self__, has_returned=event == "c_return")
-        elif not self._is_active:  # a thread has outlived the block
-            sys.setprofile(None)
 
     def _check_package(self, module: object) -> None:
         package = str(module).partition(".")[0]
