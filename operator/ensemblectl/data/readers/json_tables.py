@@ -28,9 +28,9 @@ _Line = tuple[int, int, str]
 def is_json_lines(head: Sequence[str], kind: str | None) -> bool:
     """Detect JSON Lines from the first lines, some of which may be damaged. Exporters mix up .json and .jsonl."""
     lines = [line.rstrip() for line in head if line.strip()]
-    if not lines or lines[0].lstrip().startswith("[{") or lines[0].strip() == "[":
+    if not lines or lines[0].strip() == "[":
         return False
-    if kind == "lines":
+    if kind == "lines" and not lines[0].lstrip().startswith("[{"):
         is_indented_document = lines[0] == "{" and not any(line[0] == "{" for line in lines[1:])
         is_unfinished_array = lines[0][0] == "[" and lines[0][-1] == ","
         return not is_indented_document and not is_unfinished_array
