@@ -1273,14 +1273,14 @@ spec:
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Functions' || !has(dyn(self).options) || size(dyn(self).options) == ['inputs', 'outputs',
-                      'batched', 'postprocess', 'predict', 'namedResults', 'sentRecords', 'exactResults', 'listRecords', 'sideEffects',
-                      'stateful', 'variables', 'requiredVariables', 'externalPaths', 'writtenPaths', 'writesFolder', 'discardWrites',
-                      'timeZone', 'gpu', 'varyingResults', 'named_results', 'sent_records', 'exact_results', 'list_records',
-                      'side_effects', 'required_variables', 'external_paths', 'written_paths', 'writes_folder', 'discard_writes',
-                      'time_zone', 'varying_results'].filter(name, dyn(self).options[?name].hasValue()).size()
-                    message: unknown option; Functions has inputs, outputs, batched, postprocess, predict, namedResults, sentRecords,
-                      exactResults, listRecords, sideEffects, stateful, variables, requiredVariables, externalPaths, writtenPaths,
-                      writesFolder, discardWrites, timeZone, gpu, varyingResults
+                      'batched', 'postprocess', 'predict', 'app', 'namedResults', 'sentRecords', 'exactResults', 'listRecords',
+                      'sideEffects', 'stateful', 'variables', 'requiredVariables', 'externalPaths', 'writtenPaths', 'writesFolder',
+                      'discardWrites', 'timeZone', 'gpu', 'varyingResults', 'named_results', 'sent_records', 'exact_results',
+                      'list_records', 'side_effects', 'required_variables', 'external_paths', 'written_paths', 'writes_folder',
+                      'discard_writes', 'time_zone', 'varying_results'].filter(name, dyn(self).options[?name].hasValue()).size()
+                    message: unknown option; Functions has inputs, outputs, batched, postprocess, predict, app, namedResults,
+                      sentRecords, exactResults, listRecords, sideEffects, stateful, variables, requiredVariables, externalPaths,
+                      writtenPaths, writesFolder, discardWrites, timeZone, gpu, varyingResults
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Letterbox' || !has(dyn(self).options) || size(dyn(self).options) == ['fill', 'variableInputs',
@@ -1386,6 +1386,8 @@ spec:
                         false.
 
                         - predict <boolean>: One function calls the members, and returns the results. Default: false.
+
+                        - app <object>: The project is a web app, which gets all requests to the HTTP port.
 
                         - namedResults <boolean>: The result is a mapping, so even a single output has its name. Default:
                         false.

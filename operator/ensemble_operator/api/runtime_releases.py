@@ -24,6 +24,7 @@ RUNTIME_TOO_OLD = "RuntimeTooOld"
 """The reason of a condition, if a runtime rejects what a later release has added."""
 
 NEWER_FIELDS: Mapping[str, int] = {
+    "transforms.options.app": 10,
     "transforms.options.discardWrites": 10,
     "transforms.options.externalPaths": 10,
     "transforms.options.sideEffects": 10,

@@ -12,7 +12,12 @@ from ensemble_runtime.config.combination import FieldError
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.records import has_scalar_keys, list_record_keys
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
-from ensemble_runtime.config.transforms.spec import Transformable, derive_request_signature, has_side_effects
+from ensemble_runtime.config.transforms.spec import (
+    Transformable,
+    derive_request_signature,
+    find_app_options,
+    has_side_effects,
+)
 from ensemble_runtime.config.verification import Verification
 
 BACKGROUND_KEY = "spec.explanation"
@@ -75,5 +80,7 @@ def check_explanation(ensemble: Transformable, explanation: Explanation | None) 
     obstacle = find_obstacle(derive_request_signature(ensemble))
     if has_side_effects(ensemble):
         obstacle = "an explanation runs synthetic records, and the saved functions have side effects"
+    if find_app_options(ensemble) is not None:
+        obstacle = "a web app has only its own routes"
     if obstacle is not None:
         yield ("explanation",), f"{obstacle}; remove the field"

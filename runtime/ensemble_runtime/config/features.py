@@ -16,7 +16,7 @@ from ensemble_runtime.config.combination import FieldError, select_cascade_rule
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.member import Member, TensorSpec
 from ensemble_runtime.config.rules import RuleTraits, is_installed, rule_traits
-from ensemble_runtime.config.transforms.spec import Transformable, has_side_effects
+from ensemble_runtime.config.transforms.spec import Transformable, find_app_options, has_side_effects
 
 _Path = tuple[str | int, ...]
 _Finder = Callable[[Transformable], Iterator[_Path]]
@@ -133,6 +133,11 @@ COMPUTED_OUTPUTS = Feature(
 SIDE_EFFECTS = Feature(
     "functions with side effects", _match_field(("transforms", 0, "options", "sideEffects"), has_side_effects)
 )
+WEB_APP = Feature("a web app", _match_field(("transforms", 0, "options", "app"), find_app_options))
+LATER_TRANSFORMS = Feature(
+    "further transforms", _match_field(("transforms", 1), lambda spec: len(spec.transforms or ()) > 1)
+)
+GRPC = Feature("gRPC", _match_field(("serving", "grpcPort"), lambda spec: spec.serving.grpc_port))
 
 # -- the features that a user turns on ---------------------------------------------------------------------------------
 
@@ -156,6 +161,7 @@ OPTIMIZE = Feature("`ensemblectl optimize`", lambda _: iter(()))
 FEATURES = (LEVELS, SHADOWS, CASCADE, QUORUM, TRANSFORMS, PREDICTION_LOG, STACKING_RULE, PARTITION, OPTIMIZE)
 
 _NEEDS_LOWER_LEVELS = "higher levels need every member below them"
+_HAS_OWN_API = "its clients send and get what the app defines"
 _RUNS_BARE_GRAPH = "a split model runs without the steps before and after its graph"
 _NEEDS_FIXED_TENSORS = "the two devices exchange numeric tensors of a fixed size"
 
@@ -164,6 +170,8 @@ EXCLUSIONS = (
     Exclusion(QUORUM, LEVELS, _NEEDS_LOWER_LEVELS),
     Exclusion(OPTIMIZE, LEVELS, "it runs each member alone, and higher levels need those below them"),
     Exclusion(OPTIMIZE, SIDE_EFFECTS, "it runs each record many times"),
+    Exclusion(GRPC, WEB_APP, _HAS_OWN_API, "remove the port"),
+    Exclusion(LATER_TRANSFORMS, WEB_APP, _HAS_OWN_API, "move those steps into the app"),
     Exclusion(PARTITION, LEVELS, "a split model receives all inputs, and not those of its level"),
     Exclusion(
         PER_ROW_RULE,

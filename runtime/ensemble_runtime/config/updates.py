@@ -26,7 +26,13 @@ from ensemble_runtime.config.runtime_config import RuntimeConfig
 from ensemble_runtime.config.serving import Quorum
 from ensemble_runtime.config.sharding import shard_summed_members
 from ensemble_runtime.config.sizes import batches_in_flight
-from ensemble_runtime.config.transforms.spec import Transformable, TransformSpec, has_side_effects, list_transform_files
+from ensemble_runtime.config.transforms.spec import (
+    Transformable,
+    TransformSpec,
+    find_app_options,
+    has_side_effects,
+    list_transform_files,
+)
 from ensemble_runtime.config.verification import SAMPLES_KEY, Verification
 from ensemble_runtime.errors import ManifestError
 
@@ -199,6 +205,9 @@ def explain_unavailable_analysis(current: Transformable, candidate: Transformabl
     """Return why two versions cannot be compared on live requests, or None if they can."""
     if has_side_effects(current) or has_side_effects(candidate):
         return "the saved functions have side effects, and an analysis would run each record again"
+    apps = filter(None, map(find_app_options, (current, candidate)))
+    if not all(app.posts_json for app in apps):
+        return "the web app was saved with bodies other than JSON, and an analysis compares only those"
     return None
 
 

@@ -9,12 +9,14 @@ import asyncio
 import os
 import socket
 from collections.abc import Awaitable, Collection
-from typing import Any
+from typing import Any, cast
+from weakref import WeakSet
 
 _CANCEL_SECONDS = 1.0
 
 _loops: dict[int, asyncio.AbstractEventLoop] = {}
 """By pid, because a fork must not use its parent's. Locks and queues belong to one loop, so all records share it."""
+_ignored_tasks = WeakSet[asyncio.Task[Any]]()
 
 
 def run_awaitable(awaitable: Awaitable[Any]) -> Any:
@@ -22,7 +24,20 @@ def run_awaitable(awaitable: Awaitable[Any]) -> Any:
     pid = os.getpid()
     if pid not in _loops:
         _loops[pid] = asyncio.new_event_loop()
-    return _loops[pid].run_until_complete(awaitable)
+    loop = _loops[pid]
+    if loop.is_running():  # in the main thread, which serves an ASGI app
+        return asyncio.run_coroutine_threadsafe(cast(Any, awaitable), loop).result()
+    return loop.run_until_complete(awaitable)
+
+
+def use_loop(loop: asyncio.AbstractEventLoop) -> None:
+    """Make a loop that of this process, before any call has been async."""
+    _loops[os.getpid()] = loop
+
+
+def ignore_tasks() -> None:
+    """Never wait for the tasks that exist now. Those of an app's lifespan last as long as the app."""
+    _ignored_tasks.update(asyncio.all_tasks(_loops[os.getpid()]))
 
 
 def _find_idle_loop() -> asyncio.AbstractEventLoop | None:
@@ -48,7 +63,7 @@ def wait_for_tasks(seconds: float, ignored: Collection[object] = ()) -> set[asyn
     if loop is None:
         return set()
     deadline = loop.time() + seconds
-    while (pending := asyncio.all_tasks(loop).difference(ignored)) and loop.time() < deadline:
+    while (pending := asyncio.all_tasks(loop).difference(ignored, _ignored_tasks)) and loop.time() < deadline:
         loop.run_until_complete(asyncio.wait(pending, timeout=deadline - loop.time()))
     return pending
 

@@ -2,7 +2,7 @@
 
 A worker is a fork, and leaves through `os._exit`. It inherits the server's exit handlers and logging setup, which are
 not the program's, and Python's own shutdown never runs in it. `Lifetime` separates the two, and repeats the steps of
-that shutdown in their order: tasks, threads, exit handlers, logs, finalizers, files.
+that shutdown in their order: tasks, a web app's lifespan, threads, exit handlers, logs, finalizers, files.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.functions.event_loop import finish_tasks
+from ensemble_runtime.functions.project.entry import find_project_app
 from ensemble_runtime.functions.project.scratch import is_in_scratch
 
 logger = logging.getLogger(__name__)
@@ -81,6 +82,9 @@ class Lifetime:
         if cancelled:
             logger.warning("cancelled %d async tasks that were still running %g s after the stop", cancelled, seconds)
         self.find_files()  # the next steps may hang
+        app = find_project_app()
+        if app is not None:
+            app.stop(seconds)
         with _limit_wait(seconds):
             threading._shutdown()  # type: ignore[attr-defined]
         atexit._run_exitfuncs()

@@ -7,7 +7,7 @@ import threading
 import zipfile
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple, cast
 
 from ensemble_runtime.backends.checks import summarize_error
@@ -97,7 +97,7 @@ class SavedFunctions(Transform[FunctionsOptions]):
             is_first: Whether no other function has accepted the record yet, so that a `ValueError` rejects it.
         """
         try:
-            with self.turn, _AS_SAVED if self._placement is None else apply_placement(self._placement):
+            with self.turn, self.apply_placement():
                 if params is not None and name in self._functions_with_params:
                     return function(*arguments, params=params)
                 return function(*arguments)
@@ -112,6 +112,10 @@ class SavedFunctions(Transform[FunctionsOptions]):
                 message = " ".join(str(error).split())[:_MAX_MESSAGE_CHARACTERS]
                 raise _RejectedByFunctionError(f"function '{name}' raised {type(error).__name__}: {message}") from error
             raise TransformError(f"function '{name}' raised {summarize_error(error)}") from error
+
+    def apply_placement(self) -> AbstractContextManager[None]:
+        """Return the block in which the code's devices are those of this worker."""
+        return _AS_SAVED if self._placement is None else apply_placement(self._placement)
 
     def _quotes_secret(self, error: ValueError) -> bool:
         """A library's `ValueError` may quote the URL or the header with a key, and is then not for the client."""

@@ -30,7 +30,7 @@ from ensemble_runtime.gateway.http.fastlane import FastLaneConnection, FastLaneS
 from ensemble_runtime.gateway.http.headers import HeaderParser
 from ensemble_runtime.gateway.protocol.mlflow import INVOCATIONS_PATH
 from ensemble_runtime.gateway.response import refresh_date_header
-from ensemble_runtime.gateway.service import InferenceService
+from ensemble_runtime.gateway.service import InferenceService, serves_app
 from ensemble_runtime.gateway.shard import ShardService
 from ensemble_runtime.gateway.telemetry.tracing import Tracer
 from ensemble_runtime.gateway.updates import VersionWatcher
@@ -90,7 +90,12 @@ class HttpPort:
         """The number of open connections in both lanes."""
         return len(self._lane.connections) + len(self._manager.connections)
 
-    async def start(self, sock: socket.socket, context: ssl.SSLContext | None) -> None:
+    async def start(
+        self,
+        sock: socket.socket,
+        context: ssl.SSLContext | None,
+        create_connection: Callable[[FastLaneServer], asyncio.BaseProtocol] = FastLaneConnection,
+    ) -> None:
         """Accept connections from a bound socket, with TLS if there is a `context`."""
         await self._runner.setup()
         assert self._runner.server is not None
@@ -98,7 +103,7 @@ class HttpPort:
         self._acceptor = Acceptor(
             sock,
             context,
-            lambda: FastLaneConnection(self._lane),
+            lambda: create_connection(self._lane),
             lambda: self._max_connections - self.connection_count,
             self._lane.service.config.serving.gateway_count,
         )
@@ -161,7 +166,7 @@ async def serve(
     if on_loaded is not None:
         on_loaded()
     refresh_date_header()
-    await main_port.start(listeners.main, context)
+    await main_port.start(listeners.main, context, _choose_connection_class(config))
 
     http_ports = [*side_ports, main_port]
     sweeper = asyncio.create_task(_sweep_periodically(http_ports, service.record_heartbeat))
@@ -176,6 +181,14 @@ async def serve(
         sweeper.cancel()
         refresher.cancel()
         await _flush_telemetry(service, config.serving)
+
+
+def _choose_connection_class(config: RuntimeConfig) -> Callable[[FastLaneServer], asyncio.BaseProtocol]:
+    if not serves_app(config):
+        return FastLaneConnection
+    from ensemble_runtime.gateway.apps.connection import AppConnection  # imported on demand
+
+    return AppConnection
 
 
 async def _start_grpc_port(

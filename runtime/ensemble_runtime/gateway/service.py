@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
+from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
+from ensemble_runtime.config.transforms.spec import find_app_options
 from ensemble_runtime.config.updates import UpdateState
 from ensemble_runtime.dispatch.port import Lease, OverloadedError, Pipeline, RequestTooLargeError
 from ensemble_runtime.gateway.admission import AdmissionQueue, BodyMemoryBudget
@@ -38,6 +41,11 @@ _FILE_THREADS = 2
 """The number of images and tables that a gateway decodes at a time, which bounds the memory of decoding."""
 
 logger = logging.getLogger(__name__)
+
+
+def serves_app(config: RuntimeConfig) -> bool:
+    """Return whether the HTTP port is a web app's. The private server of a command takes its records instead."""
+    return find_app_options(config) is not None and config.shard is None and PRIVATE_VARIABLE not in os.environ
 
 
 class ExplanationService(Protocol):

@@ -13,6 +13,9 @@ and rows never do. Messages are pickled, because both ends are children of one s
 Saved record functions get `Run` in place of `Start`, with several tasks. Each is a body or some records, and ends with
 one `Answered`, `Failed` or `Dropped`. The rows of each call of cells take the way above, unless `CallFailed` ends it.
 
+An HTTP request to a web app is such a task too. Its worker sends `Responded` for each piece of the response, and waits
+for `Continue` or `Drop` after all but the last.
+
 With a memory budget, an `Estimate` comes first. It is a task of its own, which ends with `Estimated` in place of
 `Finished`, and the item may then start in another worker.
 """
@@ -90,8 +93,11 @@ class RecordSettings(NamedTuple):
     """Those of the members in the request's version, for a rule that runs in place."""
 
 
-RecordSource = bytes | list[bytes | Tensors] | dict[str, Array] | None
-"""A body, or for each record the result of `pack_record` or its inputs, or the inputs of all with a batch axis."""
+RecordSource = bytes | list[bytes | Tensors] | dict[str, Array] | tuple[Any, ...] | None
+"""A body, or for each record the result of `pack_record` or its inputs, or the inputs of all with a batch axis.
+
+A tuple has the fields of an `HttpRequest`.
+"""
 RecordTask = tuple[int, int, RecordSource, tuple[Any, ...]]
 """Its number, the position of its first record in the request, its records, and the fields of its `RecordSettings`."""
 
@@ -217,14 +223,35 @@ class Answered(NamedTuple):
     """In place: the position of a record in the task, a member and a column."""
 
 
+class Responded(NamedTuple):
+    """A piece of the response of a web app. The last one ends its task."""
+
+    task: int
+    status: int
+    head: bytes
+    """In the first piece: the status line and the headers, without the empty line."""
+    data: bytes
+    """The next bytes of the body."""
+    is_chunked: bool
+    is_last: bool
+    closes: bool
+    """Whether the connection must end with this response."""
+
+
+class Continue(NamedTuple):
+    """The client can take the next piece of a response."""
+
+    task: int
+
+
 class Dropped(NamedTuple):
     """The end of a task that was dropped or revoked, or whose request has ended during a call."""
 
     task: int
 
 
-Command = Estimate | Start | Run | Fill | Merge | Drop | CallFailed
-Reply = Estimated | Opened | Offer | Filled | Merged | CallEnded | Finished | Failed | Answered | Dropped
+Command = Estimate | Start | Run | Fill | Merge | Drop | CallFailed | Continue
+Reply = Estimated | Opened | Offer | Filled | Merged | CallEnded | Finished | Failed | Answered | Responded | Dropped
 
 
 def _reduce_array(values: Array) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Annotated
+from urllib.parse import quote
 
 from pydantic import Field, StringConstraints
 
@@ -24,7 +25,12 @@ REHEARSAL_VARIABLE = "ENSEMBLES_REHEARSAL"
 MAX_PATHS = 64
 LIST_KEY = "input"
 """The key of each record that is a bare list."""
+JSON_TYPE = "application/json"
+FORM_TYPE = "application/x-www-form-urlencoded"
+MULTIPART_TYPE = "multipart/form-data"
 
+_HeaderName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9_.-]+$", max_length=256)]
+_HeaderValue = Annotated[str, StringConstraints(pattern=r"^[ -~]*$", max_length=4096)]
 _VariableName = Annotated[str, StringConstraints(pattern=r"^[^=\x00]+$", max_length=256)]
 _Path = Annotated[str, Field(pattern=r"^[^\x00]+$", max_length=4096)]
 _AbsolutePath = Annotated[str, Field(pattern=r"^/[^\x00]*$", max_length=4096)]
@@ -35,6 +41,26 @@ class GpuNeeds(Schema):
 
     memory_mib: int = Field(ge=1, le=2**20, description="The weights and the peak of a record, without the context.")
     record_ms: float = Field(gt=0, le=86_400_000, description="The time of a record, from which the rate is predicted.")
+
+
+class AppOptions(Schema):
+    """The request with which `save`, the checks and the live analysis post a record to a web app."""
+
+    path: str = Field(pattern=r"^/[^\x00-\x1f#]*$", max_length=2048, description="The path, with any query.")
+    content_type: _HeaderValue = Field(JSON_TYPE, description="The media type, which decides how a record is encoded.")
+    headers: dict[_HeaderName, _HeaderValue] = Field(
+        {}, max_length=32, description="Further headers. `$NAME` in a value stands for an environment variable."
+    )
+
+    @property
+    def posts_json(self) -> bool:
+        """Whether a record is posted as JSON."""
+        return self.content_type.partition(";")[0].strip().endswith("json")
+
+    def split_target(self) -> tuple[bytes, bytes]:
+        """Return the path and the query, as a client sends them."""
+        path, _, query = quote(self.path, safe="/?=&%:@+,;").encode().partition(b"?")
+        return path, query
 
 
 class FunctionsOptions(TransformOptions):
@@ -54,6 +80,7 @@ class FunctionsOptions(TransformOptions):
     batched: bool = Field(False, description="The functions run once for the records of many requests.")
     postprocess: bool = Field(False, description="The last function gets the rule's output, and not each member's.")
     predict: bool = Field(False, description="One function calls the members, and returns the results.")
+    app: AppOptions | None = optional("The project is a web app, which gets all requests to the HTTP port.")
     named_results: bool = Field(False, description="The result is a mapping, so even a single output has its name.")
     sent_records: bool = Field(False, description="It has no effect: record functions always get the JSON as sent.")
     exact_results: bool = Field(False, description="JSON responses keep a result that is a list of one number.")
@@ -104,6 +131,8 @@ class FunctionsOptions(TransformOptions):
             raise ValueError("`sideEffects` excludes `batched`, which repeats records; save the ensemble again")
         if self.gpu is not None and not self.predict:
             raise ValueError("`gpu` needs `predict`; remove it")
+        if self.app is not None and not self.predict:
+            raise ValueError("`app` needs `predict`; save the ensemble again")
         return ItemSignature(self.inputs, self.outputs or parts.outputs)
 
     @property

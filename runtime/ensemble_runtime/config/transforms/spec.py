@@ -17,7 +17,7 @@ from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.serving import Serving
 from ensemble_runtime.config.stacking import is_stacked, request_inputs
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
-from ensemble_runtime.config.transforms.functions import FunctionsOptions
+from ensemble_runtime.config.transforms.functions import AppOptions, FunctionsOptions
 from ensemble_runtime.config.transforms.padding import check_padding
 from ensemble_runtime.config.transforms.registry import load_options_class
 from ensemble_runtime.util.registry import PluginError
@@ -171,6 +171,12 @@ def find_functions_options(ensemble: Transformable) -> FunctionsOptions | None:
     """Return the options of the saved functions that receive the request's items, if there are any."""
     options = ensemble.transforms[0].parse_options() if ensemble.transforms else None
     return options if isinstance(options, FunctionsOptions) else None
+
+
+def find_app_options(ensemble: Transformable) -> AppOptions | None:
+    """Return how a record is posted to the saved project, if that is a web app."""
+    options = find_functions_options(ensemble)
+    return None if options is None else options.app
 
 
 def has_side_effects(ensemble: Transformable) -> bool:

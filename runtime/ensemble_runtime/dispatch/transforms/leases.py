@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.combine.disagreement import SIGNALS
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.transforms.item_format import InputShapes, ItemFormat
-from ensemble_runtime.shm.transform_channel import SIGNAL_PREFIX
+from ensemble_runtime.shm.transform_channel import SIGNAL_PREFIX, Responded
 from ensemble_runtime.transforms.base import Array, Tensors, add_batch_axis, slice_rows, take_row
 from ensemble_runtime.transforms.records import WHOLE_RESULT, measure_whole_result
 from ensemble_runtime.util.wire_elements import measure_elements
@@ -96,8 +96,10 @@ class ItemLease:
         self.shapes = shapes
         self._padded_shapes = shapes
         self.size = size
-        self.body: bytes | None = None
+        self.body: bytes | tuple[Any, ...] | None = None
         """The unopened JSON of a request to saved record functions, in place of inputs. A worker corrects `rows`."""
+        self.on_piece: Callable[[Responded, Callable[[], None]], None] | None = None
+        """Set if `body` has the fields of an `HttpRequest`. It gets each piece, and a function to ask for the next."""
         self.body_id: str | None = None
         self.is_columnar = False
         """See `SentRequest`."""

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
+from typing import Any
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sizes import MAX_TABLE_ROWS, is_table
 from ensemble_runtime.config.transforms.base import ItemSignature
-from ensemble_runtime.config.transforms.spec import BUDGET_BODIES, is_batched, runs_records
+from ensemble_runtime.config.transforms.spec import BUDGET_BODIES, find_app_options, is_batched, runs_records
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import (
     Health,
@@ -19,6 +20,7 @@ from ensemble_runtime.dispatch.port import (
     RequestOptions,
     RequestTooLargeError,
 )
+from ensemble_runtime.dispatch.transforms.app_scheduler import AppScheduler
 from ensemble_runtime.dispatch.transforms.item_format import InputShapes, ItemFormat
 from ensemble_runtime.dispatch.transforms.item_scheduler import ItemScheduler
 from ensemble_runtime.dispatch.transforms.leases import ItemLease
@@ -42,6 +44,12 @@ def _has_sliced_requests(config: RuntimeConfig) -> bool:
     signature = config.request_signature
     can_join_results = all(spec.fixed for spec in signature.outputs)
     return is_batched(config.transforms or ()) and is_table(signature.inputs) and can_join_results
+
+
+def _choose_scheduler(config: RuntimeConfig) -> type[TaskScheduler]:
+    if find_app_options(config) is not None:
+        return AppScheduler
+    return RecordScheduler if runs_records(config) else ItemScheduler
 
 
 def _name_outputs(
@@ -78,8 +86,7 @@ class TransformDispatcher:
         self._published_requests = arena.transforms.requests
         self._gateway = gateway
         self._published_requests[gateway] = 0
-        scheduler_class = RecordScheduler if runs_records(config) else ItemScheduler
-        create_scheduler = partial(scheduler_class, arena, loop, self.max_items, self._budget, gateway)
+        create_scheduler = partial(_choose_scheduler(config), arena, loop, self.max_items, self._budget, gateway)
         self.schedulers: list[TaskScheduler] = [create_scheduler() for _ in range(WORKER_SETS)]
         """By set of workers. A candidate that hangs therefore holds back no request of the current version."""
         self.schedulers[0].share_memory_budget(self.schedulers[1])
@@ -124,10 +131,10 @@ class TransformDispatcher:
         self._admit(sum(sizes))
         return ItemLease(self._format, items, shapes, self._format.allocate(items, shapes, sizes), sum(sizes))
 
-    def lease_body(self, body: bytes) -> ItemLease:
-        """Like `lease`, for the unopened JSON of a request to saved record functions."""
-        self._admit(len(body))
-        lease = ItemLease(self._format, 1, (), (), len(body))
+    def lease_body(self, body: bytes | tuple[Any, ...], size: int) -> ItemLease:
+        """Like `lease`, for the unopened JSON of a request to saved record functions, or for a request to a web app."""
+        self._admit(size)
+        lease = ItemLease(self._format, 1, (), (), size)
         lease.body = body
         return lease
 

@@ -404,8 +404,10 @@ class RecordScheduler(TaskScheduler):
             callers += () if task.worker is None else task.worker.tasks.values()
         is_predicting = any(task.is_predicting for task in callers)
         if not is_predicting or job.is_due(now - self.MEMBER_TIMEOUT_GRACE):
-            message = f"the function had finished {job.finished_items} of {job.lease.rows} records"
-            self._end_job(job, Outcome(Verdict.TIMED_OUT, {}, message=message))
+            self._end_job(job, Outcome(Verdict.TIMED_OUT, {}, message=self._describe_timeout(job)))
+
+    def _describe_timeout(self, job: Job) -> str:
+        return f"the function had finished {job.finished_items} of {job.lease.rows} records"
 
     def _watch_worker(self, worker: WorkerConnection, now: float) -> None:
         table = self._table
@@ -425,7 +427,8 @@ class RecordScheduler(TaskScheduler):
         if seconds > _STALL_SECONDS and newest.number > started and not table.shares_calls[worker.worker]:
             table.revoked_task[worker.worker] = newest.number
             worker.has_revoked_tasks = True
-        if seconds > newest.job.pipeline.config.serving.timeout_ms / 1000 + _HANG_GRACE_SECONDS:
+        silent_seconds = min(seconds, now - worker.replied_at)
+        if silent_seconds > newest.job.pipeline.config.serving.timeout_ms / 1000 + _HANG_GRACE_SECONDS:
             table.hung_pids[worker.worker] = worker.pid
 
     def _detach_task(self, task: Task) -> None:

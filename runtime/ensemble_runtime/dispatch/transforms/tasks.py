@@ -6,6 +6,7 @@ A request is a `Job`, which has `Task`s, whose rows travel in `Chunk`s. A `Worke
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -254,6 +255,8 @@ class WorkerConnection(asyncio.Protocol):
         self.watched_task = 0
         self.running_since = 0.0
         """With saved record functions: the task that it has begun last, and about when."""
+        self.replied_at = -math.inf
+        """With a web app: the time of its latest reply."""
         self.has_revoked_tasks = False
         """Whether it is stuck in such a task, so that it gets no others."""
         self.has_failed_call = False

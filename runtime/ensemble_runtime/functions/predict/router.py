@@ -91,12 +91,18 @@ class Router:
     @contextmanager
     def activate(self, record: RecordCalls) -> Iterator[None]:
         """Send the calls in the block to a record's members."""
+        outer = self._record
         self._record = record
         try:
             yield
         finally:
             with self._lock:  # a thread of the function may still wait for a member
-                self._record = None
+                self._record = outer
+
+    def keep_active(self, record: RecordCalls) -> None:
+        """Like `activate`, from now on, for requests that overlap. They share one record while its version lasts."""
+        if self._record is None or self._record.replaced is not record.replaced:
+            self._record = record
 
     def is_program_calling(self) -> bool:
         """Return whether a call in this thread comes from a record's code, and not from a member or its loading."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zipfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import deepcopy
 from itertools import chain
 from typing import Any, cast
@@ -100,6 +100,11 @@ class PredictFunction(SavedRecordFunctions):
         recognizer = Recognizer(identities, methods, str(root), self._router)
         recognizer.attach_loaded_models()
         return recognizer
+
+    def attach_loaded_models(self) -> None:
+        """Recognize the models that a project has loaded since its import."""
+        if self._recognizer is not None:
+            self._recognizer.attach_loaded_models()
 
     def _read_objects(self, root: zipfile.Path) -> Mapping[str, Any]:
         assert self.layout.predict is not None
@@ -246,21 +251,32 @@ class PredictFunction(SavedRecordFunctions):
         return [self._results.write(value, context) for value in self._results.split_batch(result, count)]
 
     def _call_predict(self, argument: Any, params: Params, context: RunContext) -> Any:
-        if not self.calls_members:
-            return self._call_function(argument, params)
-        if self._recognizer is not None:
-            self._recognizer.watch_classes()
-        replaced = self.find_replaced_members(context.read_ensemble() or self.context.ensemble)
         try:
-            with self._router.activate(RecordCalls(context.members, replaced)):
-                return self._call_function(argument, params)
+            with self.route_calls(context):
+                return self._call(_NAME, self._last_function, argument, params=params, is_first=True)
         except ReplacedModelError as error:
             raise TransformError(str(error)) from None
 
-    def _call_function(self, argument: Any, params: Params) -> Any:
+    def route_calls(self, context: RunContext) -> AbstractContextManager[None]:
+        """Return the block in which the calls of the models reach their members, for one run of the code."""
+        calls = self._begin_run(context)
+        return nullcontext() if calls is None else self._router.activate(calls)
+
+    def keep_routing_calls(self, context: RunContext) -> None:
+        """Like `route_calls`, before each of the runs that overlap in an ASGI app."""
+        calls = self._begin_run(context)
+        if calls is not None:
+            self._router.keep_active(calls)
+
+    def _begin_run(self, context: RunContext) -> RecordCalls | None:
         if self.before_call is not None and not self.before_call():
             self.before_call = None
-        return self._call(_NAME, self._last_function, argument, params=params, is_first=True)
+        if not self.calls_members:
+            return None
+        if self._recognizer is not None:
+            self._recognizer.watch_classes()
+        replaced = self.find_replaced_members(context.read_ensemble() or self.context.ensemble)
+        return RecordCalls(context.members, replaced)
 
     def split(self, item: Tensors, wanted: frozenset[str]) -> Split:
         """See `Transform.split`. `optimize` needs all rows before any output, so they are those of the own methods."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import importlib
 import inspect
 import os
@@ -15,8 +16,11 @@ from importlib.util import spec_from_file_location
 from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
 
+from ensemble_runtime.config.transforms.functions import AppOptions
+from ensemble_runtime.functions.apps.interfaces import WebApp, accepts_arguments, find_interface, has_app_arguments
+from ensemble_runtime.functions.apps.posting import AppFunction
 from ensemble_runtime.functions.event_loop import run_awaitable
 from ensemble_runtime.functions.project.index import Entry
 from ensemble_runtime.functions.signatures import follow_annotations
@@ -76,7 +80,8 @@ def import_entry(entry: Entry, root: str = "", guard: Guard = nullcontext) -> No
     sys.argv = [f"{entry.module.rpartition('.')[2]}.py"]  # the code may parse its arguments
     vars(sys.modules["__main__"])["__getattr__"] = partial(_find_in_script, entry.module)
     with guard():
-        function = _find_function(importlib.import_module(entry.module), entry)
+        module = importlib.import_module(entry.module)
+        function = _find_function(module, entry) if entry.app is None else _load_app(module, entry, entry.app)
     _current = _Project(follow_annotations(function), guard)
 
 
@@ -84,6 +89,29 @@ def get_project_function() -> Callable[..., Any]:
     """Return the function of this process's project."""
     assert _current is not None
     return _current.function
+
+
+def find_project_app() -> WebApp | None:
+    """Return the web app that this process has imported, if it has."""
+    function = None if _current is None else _current.function
+    return function.app if isinstance(function, AppFunction) else None
+
+
+def start_project_app() -> None:
+    """Start the lifespan of the project, if it is a web app, so that it is no part of the first record.
+
+    Raises:
+        StartupError: The app has reported a failure.
+    """
+    app = find_project_app()
+    if app is not None:
+        app.start()
+
+
+def guard_call() -> AbstractContextManager[object]:
+    """Return the guard within which the code of this process's project runs."""
+    assert _current is not None
+    return _current.guard()
 
 
 def call_project(argument: Any, **keywords: Any) -> Any:
@@ -108,6 +136,34 @@ def _find_function(module: ModuleType, entry: Entry) -> Callable[[Any], Any]:
         kind = "class" if inspect.isclass(function) else type(function).__name__
         raise EntryError(f"{entry} is a {kind}; name a function of one record, or a method such as infer:model.predict")
     return function
+
+
+def _load_app(module: ModuleType, entry: Entry, options: AppOptions) -> AppFunction:
+    try:
+        app = attrgetter(entry.attribute)(module)
+    except AttributeError:
+        names = ", ".join(list_apps(module)) or "none; name its factory, as in app:create_app()"
+        raise EntryError(f"{entry.module} has no `{entry.attribute}`; its web apps: {names}") from None
+    is_factory = inspect.isroutine(app) and accepts_arguments(app, 0) and not accepts_arguments(app, 2)
+    if is_factory or entry.factory_arguments is not None:
+        app = _call_factory(app, entry.factory_arguments or "")
+    interface = find_interface(app)
+    if interface is None:
+        remedy = "name the object that you pass to gunicorn or uvicorn, or a function of one record with --predict"
+        raise EntryError(f"{entry} is a {type(app).__name__}, expected a WSGI or an ASGI app; {remedy}")
+    return AppFunction(interface(app), options)
+
+
+def list_apps(module: ModuleType) -> dict[str, Any]:
+    """Return the objects of a module that are web apps, by name. A function is one only by the user's word."""
+    objects = {name: value for name, value in vars(module).items() if not inspect.isroutine(value)}
+    return {name: value for name, value in objects.items() if has_app_arguments(value)}
+
+
+def _call_factory(factory: Callable[..., Any], arguments: str) -> Any:
+    call = cast(ast.Call, ast.parse(f"factory({arguments})", mode="eval").body)
+    keywords = {str(keyword.arg): ast.literal_eval(keyword.value) for keyword in call.keywords}
+    return factory(*map(ast.literal_eval, call.args), **keywords)
 
 
 def _find_in_script(module: str, name: str) -> Any:

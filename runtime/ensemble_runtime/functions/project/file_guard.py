@@ -40,22 +40,23 @@ class FileGuard:
         self._working_folder = Path(index.entry.working_folder)
         self._left_out = frozenset(index.left_out)
         self._absent = frozenset(map(Path, index.absent))
-        self._violation: str | None = None
+        self._violations: list[str] = []
+        """The latest is enough. A call that has begun before it keeps the earlier list, because calls may overlap."""
         sys.addaudithook(self._handle_event)
 
     @contextmanager
     def enforce(self) -> Iterator[None]:
         """Raise `LeftOutError` if the block has opened such a file, whatever else it has returned or raised."""
-        self._violation = None
+        earlier = self._violations
         try:
             yield
         except Exception as error:
-            path = self._violation or self._find_named_file(str(error))
+            path = self._find_named_file(str(error)) if self._violations is earlier else self._violations[0]
             if path is None:
                 raise
             raise self._describe(path) from error
-        if self._violation is not None:
-            raise self._describe(self._violation)
+        if self._violations is not earlier:
+            raise self._describe(self._violations[0])
 
     def _find_named_file(self, message: str) -> str | None:
         """The error of a compiled library usually names the file."""
@@ -87,7 +88,7 @@ class FileGuard:
                 return
         elif only_writes or flags & os.O_CREAT or not self._is_absent(stored, path):
             return
-        self._violation = stored
+        self._violations = [stored]
         raise self._describe(stored)
 
     def _is_absent(self, stored: str, path: str) -> bool:

@@ -12,6 +12,8 @@ from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, ConfigDict
 
+from ensemble_runtime.config.transforms.functions import AppOptions
+
 INDEX_ENTRY = "index.json"
 FORMAT_VERSION = 1
 
@@ -39,9 +41,14 @@ class Entry(_Stored):
     import_paths: tuple[AbsolutePath, ...]
     renamed_packages: dict[str, AbsolutePath] = {}
     """The folder of each editable package that no import path leads to, as with `package-dir` of setuptools."""
+    app: AppOptions | None = None
+    """Set if the name is that of a web app, or of its factory."""
+    factory_arguments: str | None = None
+    """The literals in the parentheses of a name such as ``create_app("production")``."""
 
     def __str__(self) -> str:
-        return f"{self.module}:{self.attribute}"
+        call = "" if self.factory_arguments is None else f"({self.factory_arguments})"
+        return f"{self.module}:{self.attribute}{call}"
 
 
 class StoredFile(_Stored):

@@ -38,20 +38,28 @@ class WriteLock:
         self._held: dict[Path, int] = {}
         self._caller: int | None = None
         """The process that is in a call. One that the code forks shares its locks."""
+        self._calls = 0
         self._mutex = threading.RLock()
         sys.addaudithook(self._handle_event)
 
     @contextmanager
     def cover_call(self) -> Iterator[Collection[Path]]:
-        """Release the locks that the block takes at its end. It gets a live view of the locked folders."""
-        self._caller = os.getpid()
+        """Release the locks that the block takes at its end. It gets a live view of the locked folders.
+
+        The calls of an ASGI app overlap. Each releases the locks of all, so that the other workers get their turn.
+        """
+        with self._mutex:
+            self._caller = os.getpid()
+            self._calls += 1
         try:
             for folder in self._always_held:
                 self._acquire(folder)
             yield self._held.keys()
         finally:
-            self._caller = None
             with self._mutex:
+                self._calls -= 1
+                if not self._calls:
+                    self._caller = None
                 while self._held:
                     _, descriptor = self._held.popitem()
                     fcntl.flock(descriptor, fcntl.LOCK_UN)  # a fork may still have the descriptor

@@ -40,7 +40,7 @@ from ensemble_runtime.gateway.protocol.mlflow import INVOCATIONS_PATH, choose_bo
 from ensemble_runtime.gateway.protocol.openapi import openapi_document
 from ensemble_runtime.gateway.request import InferenceCall
 from ensemble_runtime.gateway.response import ZLIB_WBITS, Response, error_response
-from ensemble_runtime.gateway.service import InferenceService
+from ensemble_runtime.gateway.service import InferenceService, serves_app
 from ensemble_runtime.gateway.telemetry.prometheus import CONTENT_TYPE, read_gateway_seconds, render_metrics
 from ensemble_runtime.gateway.ui.assets import SCRIPT_ROUTE, load_page, load_scripts
 from ensemble_runtime.gateway.ui.form import MAX_FILE_BYTES, describe_record, read_first_record, read_first_row
@@ -75,6 +75,8 @@ def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Applic
     serving = service.config.serving
     endpoints = Endpoints(service, page=serving.page and ui_port is (serving.page_port is not None))
     shard = service.config.shard is not None
+    # A record would reach a web app past its clients' routes, and with the credentials of `save`.
+    reject = endpoints.reject_on_shard if shard else endpoints.reject_for_app if serves_app(service.config) else None
     app = web.Application(middlewares=build_middlewares(service, _PUBLIC_ROUTES))
     for paths, handler in (
         (_model_paths("/infer"), endpoints.infer),
@@ -82,7 +84,7 @@ def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Applic
         (tuple(f"{model}:explain" for model in _V1_MODELS), endpoints.explain),
         ((INVOCATIONS_PATH,), endpoints.invoke),
     ):
-        _add_routes(app, (paths, "POST", endpoints.reject_on_shard if shard else handler))
+        _add_routes(app, (paths, "POST", reject or handler))
     if shard:
         _add_routes(app, ((SHARD_INFER_PATH,), "POST", endpoints.infer_for_head))
     _add_routes(
@@ -209,18 +211,13 @@ class Endpoints:
 
     async def live(self, request: web.Request) -> web.Response:
         """Report liveness: 503 with the reason if the runtime cannot recover by restarting its own processes."""
-        health = self._service.pipeline.health()
-        if health.live:
-            return _json_response({"live": True})
-        return _json_response({"live": False, "error": f"cannot recover: {health.reason}"}, 503)
+        status, document = metadata.describe_liveness(self._service.pipeline.health())
+        return _json_response(document, status)
 
     async def ready(self, request: web.Request) -> web.Response:
         """Report readiness: 200 if every member has a worker, otherwise 503 with the reason."""
-        health = self._service.pipeline.health()
-        document: dict[str, Any] = {"live": health.live, "ready": health.ready}
-        if health.ready:
-            return _json_response(document)
-        return _json_response(document | {"error": f"not ready: {health.reason}"}, 503)
+        status, document = metadata.describe_readiness(self._service.pipeline.health())
+        return _json_response(document, status)
 
     async def models(self, request: web.Request) -> web.Response:
         """List the single model."""
@@ -395,6 +392,11 @@ class Endpoints:
         """Reject a client's inference request on a shard."""
         message = f"this is a shard of '{self._service.config.name}'; send requests to its head"
         raise RequestError(403, message)
+
+    async def reject_for_app(self, request: web.Request) -> web.Response:
+        """Reject an inference request on the web UI's port of a web app."""
+        config = self._service.config
+        raise RequestError(403, f"'{config.name}' is a web app; send its requests to port {config.listen.port}")
 
     async def _infer(self, request: web.Request, body_format: BodyFormat = BodyFormat.V2) -> web.Response:
         service = self._service

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
 from time import monotonic
-from typing import cast
+from typing import Protocol, cast
 
 from ensemble_runtime.gateway import limits
 from ensemble_runtime.gateway.body import INLINE_BYTES
@@ -71,6 +71,19 @@ _WRITING = ConnectionState.WRITING
 _LINGERING = ConnectionState.LINGERING
 
 
+class Connection(Protocol):
+    """What a `FastLaneServer` needs from its connections, which on the port of a web app are of another class."""
+
+    def sweep(self) -> None:
+        """Enforce the timeout of the current state."""
+
+    def drain(self) -> None:
+        """Close the connection if it is idle."""
+
+    def abort(self) -> None:
+        """Close the connection without flushing."""
+
+
 class FastLaneServer:
     """State shared by the fast lane's connections on one port.
 
@@ -103,8 +116,8 @@ class FastLaneServer:
         self.header_parser = header_parser
         self.create_fallback = create_fallback
         self.is_full = is_full
-        self.connections: set[FastLaneConnection] = set()
-        self.rejected: dict[FastLaneConnection, None] = {}
+        self.connections: set[Connection] = set()
+        self.rejected: dict[Connection, None] = {}
         self.scratch = bytearray(SCRATCH_BYTES)
         self.scratch_view = memoryview(self.scratch)
         self.first_view = self.scratch_view[:FIRST_READ_BYTES]
@@ -125,7 +138,12 @@ class FastLaneServer:
         raw = data[: header_end + len(_HEADER_END)]
         return (self.header_parser.get_cached(raw) or self.header_parser.parse(raw)) is not None
 
-    def add_rejected(self, connection: FastLaneConnection) -> None:
+    def choose_expiry(self) -> float:
+        """Return the time on the monotonic clock from which a response closes a new connection."""
+        jitter = random.uniform(-limits.CONNECTION_AGE_JITTER, limits.CONNECTION_AGE_JITTER)
+        return monotonic() + self.max_age_seconds * (1 + jitter)
+
+    def add_rejected(self, connection: Connection) -> None:
         """Track an over-limit connection, and close the oldest one if too many linger."""
         if len(self.rejected) >= MAX_LINGERING:
             oldest = next(iter(self.rejected))
@@ -133,7 +151,7 @@ class FastLaneServer:
             self.remove(oldest)
         self.rejected[connection] = None
 
-    def remove(self, connection: FastLaneConnection) -> None:
+    def remove(self, connection: Connection) -> None:
         """Stop tracking a connection."""
         self.connections.discard(connection)
         self.rejected.pop(connection, None)
@@ -198,8 +216,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         self._processing = False
         self._eof = False
         self._since = lane.tick
-        jitter = random.uniform(-limits.CONNECTION_AGE_JITTER, limits.CONNECTION_AGE_JITTER)
-        self._expires = monotonic() + lane.max_age_seconds * (1 + jitter)
+        self._expires = lane.choose_expiry()
 
     def take_over(self, transport: asyncio.Transport, expires: float, data: bytes) -> None:
         """Take an idle connection back from aiohttp. `data` is the start of its next request."""

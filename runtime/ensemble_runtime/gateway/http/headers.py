@@ -141,7 +141,7 @@ class HeaderParser:
                 headers.keep_alive,
                 headers.encoding,
                 headers.client,
-                _merge_headers(identifiers),
+                merge_headers(identifiers),
                 headers.body_format,
                 headers.label,
             )
@@ -245,11 +245,11 @@ def extract_request_headers(headers: CIMultiDictProxy[str]) -> Mapping[str, str]
     """Return those of `REQUEST_HEADERS` that a request in the aiohttp lane has, or None."""
     found = [(name, value) for name in REQUEST_HEADERS for value in headers.getall(name, ())]
     return (
-        _merge_headers([(name.encode(), value.encode("utf-8", "replace")) for name, value in found]) if found else None
+        merge_headers([(name.encode(), value.encode("utf-8", "replace")) for name, value in found]) if found else None
     )
 
 
-def _merge_headers(found: Iterable[tuple[bytes, bytes]]) -> Mapping[str, str]:
+def merge_headers(found: Iterable[tuple[bytes, bytes]]) -> Mapping[str, str]:
     """Map lower-case names to values, joining repeated headers with commas."""
     values: dict[str, str] = {}
     for raw, value in found:

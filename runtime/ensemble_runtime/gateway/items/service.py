@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from math import prod
 from typing import TYPE_CHECKING, Any, cast
 
@@ -24,6 +24,7 @@ from ensemble_runtime.gateway.telemetry.progress import ProgressTable
 from ensemble_runtime.shm.gateway_tables import GatewayTables
 from ensemble_runtime.tables.file_values import NAME_SUFFIX, TYPE_SUFFIX
 from ensemble_runtime.transforms.base import Tensors
+from ensemble_runtime.transforms.http_requests import HttpRequest
 
 if TYPE_CHECKING:
     from ensemble_runtime.dispatch.transforms.leases import ItemLease
@@ -48,7 +49,7 @@ class ItemService(InferenceService):
     def use_pipeline(self, pipeline: Pipeline[Lease], revision: str | None = None) -> None:
         """See `InferenceService.use_pipeline`."""
         super().use_pipeline(pipeline, revision)
-        functions = find_functions_options(self.config)
+        self.functions = functions = find_functions_options(self.config)
         parser_class = RecordParser if runs_records(self.config) else ItemParser
         parser = parser_class(self.config, pipeline.max_rows)
         self.parser = parser
@@ -63,19 +64,29 @@ class ItemService(InferenceService):
         Raises:
             RequestError: 503 until the ensemble has been ready once, and 413 if the items can never fit.
         """
+        pipeline = cast("ItemPipeline", self.pipeline)
+        if request.body is None:
+            lease = self._try_allocate(self._lease_inputs, request, pipeline)
+        else:
+            lease = self._try_allocate(pipeline.lease_body, request.body, len(request.body))
+        if lease is not None and isinstance(self.encoder, ResultEncoder):
+            self.encoder.choose_result_form(request, lease)
+        return cast("Lease | None", lease)
+
+    def try_lease_request(self, request: HttpRequest) -> ItemLease | None:
+        """Like `try_lease`, for a request to a web app."""
+        return self._try_allocate(cast("ItemPipeline", self.pipeline).lease_body, tuple(request), len(request.body))
+
+    def _try_allocate(self, allocate: Callable[..., ItemLease], *arguments: Any) -> ItemLease | None:
         if not self._was_ready[0]:
             self._check_ready()
-        pipeline = cast("ItemPipeline", self.pipeline)
         try:
-            lease = self._lease_inputs(request, pipeline) if request.body is None else pipeline.lease_body(request.body)
+            return allocate(*arguments)
         except OverloadedError as error:
             self._overload = error.with_traceback(None)  # its frames hold the request
             return None
         except RequestTooLargeError as error:
             raise RequestError(413, str(error)) from None
-        if isinstance(self.encoder, ResultEncoder):
-            self.encoder.choose_result_form(request, lease)
-        return cast(Lease, lease)
 
     def _lease_inputs(self, request: InferRequest, pipeline: ItemPipeline) -> ItemLease:
         shapes: list[tuple[int, ...] | None] = list(request.shapes)

@@ -56,6 +56,21 @@ def device_list(config: RuntimeConfig) -> list[dict[str, Any]]:
     ]
 
 
+def describe_liveness(health: Health) -> tuple[int, dict[str, Any]]:
+    """Return the status and the document for `GET /v2/health/live`."""
+    if health.live:
+        return 200, {"live": True}
+    return 503, {"live": False, "error": f"cannot recover: {health.reason}"}
+
+
+def describe_readiness(health: Health) -> tuple[int, dict[str, Any]]:
+    """Return the status and the document for `GET /v2/health/ready`."""
+    document: dict[str, Any] = {"live": health.live, "ready": health.ready}
+    if health.ready:
+        return 200, document
+    return 503, document | {"error": f"not ready: {health.reason}"}
+
+
 def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
     """Return Triton's model configuration for `GET /v2/models/{name}/config`. `dims` excludes the batch."""
     kinds = {device.name: _INSTANCE_KINDS[device.kind] for device in config.devices}

@@ -9,7 +9,7 @@ from typing import Any
 
 from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.dispatch.port import CascadeStatus, CellStatus, Health
-from ensemble_runtime.gateway.service import InferenceService
+from ensemble_runtime.gateway.service import InferenceService, serves_app
 from ensemble_runtime.gateway.telemetry.counters import FINE_BOUNDS_SECONDS
 
 
@@ -38,6 +38,7 @@ def build_status(service: InferenceService, health: Health) -> dict[str, Any]:
         "queues": {member: rows for member, rows in health.queue_rows.items() if rows},
         "cells": list(map(_describe_cell, health.cells)),
         "calls": health.calls,
+        "is_app": serves_app(config),
         "calls_in_place": bool(config.in_place and functions and functions.predict),
         "transform_workers": list(map(asdict, health.transform_workers)),
         "troubles": [

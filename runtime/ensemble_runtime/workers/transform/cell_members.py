@@ -123,7 +123,7 @@ class CellMembers(GuardedMembers):
             return self._exchange(call)
 
     def _exchange(self, call: MemberCall) -> Tensors:
-        task, _ = self.owners[call.owners[0] if call.owners else self.position]
+        task, _ = self._find_owner(call.owners[0] if call.owners else self.position)
         count = count_rows(call.rows)
         shapes = self._list_shapes(call.rows)
         written = 0
@@ -148,6 +148,9 @@ class CellMembers(GuardedMembers):
                 if received == count:
                     return _join_outputs(pieces)
         raise TaskDropped  # the gateway has gone
+
+    def _find_owner(self, position: int) -> tuple[int, int]:
+        return self.owners[position]
 
     def _handle_failure(self, failure: CallFailed) -> Tensors:
         """Return no outputs, so that the model's own method computes the call."""
@@ -176,7 +179,7 @@ class CellMembers(GuardedMembers):
             expected_rows=count // max(1, len(set(call.owners))),
             needs_members=self.reads_members,
             only=call.members,
-            owners=[self.owners[position] for position in positions],
+            owners=list(map(self._find_owner, positions)),
             hands_over=self.hands_over,
         )
 

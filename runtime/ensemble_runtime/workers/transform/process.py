@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from itertools import chain as flatten
 
 from ensemble_runtime.config.transforms.spec import (
     find_functions_options,
@@ -22,15 +23,21 @@ from ensemble_runtime.config.transforms.spec import (
 )
 from ensemble_runtime.config.verification import VerificationState
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.functions.apps.interfaces import WsgiApp
 from ensemble_runtime.functions.generators import list_unseeded_generators, reseed_generators
+from ensemble_runtime.functions.predict.transform import PredictFunction
+from ensemble_runtime.functions.project.entry import find_project_app
 from ensemble_runtime.functions.transform import SavedRecordFunctions
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.transform_link import DISCONNECTED_EXIT_CODE, PENDING_WORK_SECONDS
+from ensemble_runtime.shm.transform_table import TransformTable
 from ensemble_runtime.shm.versions import LiveVersion
 from ensemble_runtime.util.fork_safety import ForkWatch
 from ensemble_runtime.util.shared_imports import reseed_libraries
 from ensemble_runtime.verification.transforms import check_transforms, is_checked_on_requests
+from ensemble_runtime.workers.transform.apps.asgi import AsgiRunner
+from ensemble_runtime.workers.transform.apps.wsgi import WsgiRunner
 from ensemble_runtime.workers.transform.batches import BatchRunner
 from ensemble_runtime.workers.transform.check_process import CheckProcess
 from ensemble_runtime.workers.transform.gpu import warn_about_cpu
@@ -41,6 +48,7 @@ from ensemble_runtime.workers.transform.program import (
     can_share_members,
     load_transforms,
     prepare_process,
+    start_app,
 )
 from ensemble_runtime.workers.transform.records import RecordRunner
 from ensemble_runtime.workers.transform.session import WorkerSession
@@ -166,6 +174,8 @@ def _serve_program(program: Program, arena: Arena, doorbells: Doorbells, worker:
     config = program.version.config
     if runs_records(config):
         _prepare_for_children()
+    with _publishing_errors(arena, worker):
+        start_app(program)
     if _is_checking_worker(arena, worker):
         warn_about_cpu(config)
         _publish_verification(program, arena)
@@ -231,9 +241,9 @@ def _create_runner(program: Program, arena: Arena, session: WorkerSession) -> Ca
     table = arena.transforms
     if runs_records(config):
         (transform,) = chain.transforms
-        assert isinstance(transform, SavedRecordFunctions) and program.lifetime is not None
+        assert isinstance(transform, SavedRecordFunctions)
         program.direct_calls.count_call = session.count_call
-        return RecordRunner(transform, program, table, session, program.lifetime.flush_files).serve
+        return _create_record_runner(transform, program, table, session).serve
 
     sys.setswitchinterval(_GIL_SWITCH_SECONDS)
     runner: BatchRunner | ItemRunner
@@ -248,6 +258,20 @@ def _create_runner(program: Program, arena: Arena, session: WorkerSession) -> Ca
             runner.handle(commands)
 
     return serve
+
+
+def _create_record_runner(
+    transform: SavedRecordFunctions, program: Program, table: TransformTable, session: WorkerSession
+) -> RecordRunner:
+    assert program.lifetime is not None
+    flush_files = program.lifetime.flush_files
+    app = find_project_app()
+    if app is None:
+        return RecordRunner(transform, program, table, session, flush_files, flatten.from_iterable(session.receive()))
+    assert isinstance(transform, PredictFunction)
+    if isinstance(app, WsgiApp):
+        return WsgiRunner(app, transform, program, table, session, flush_files)
+    return AsgiRunner(app, transform, program, table, session, flush_files)
 
 
 def _prepare_for_children() -> None:

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+import uvloop
+
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.config import Member, ModelFormat
@@ -18,8 +20,11 @@ from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.devices.binding import hide_gpus, thread_count
 from ensemble_runtime.devices.resources import core_quota, trim_heap
 from ensemble_runtime.devices.threads import limit_program_threads, limit_threads
+from ensemble_runtime.functions.apps.interfaces import AsgiApp
+from ensemble_runtime.functions.event_loop import use_loop
 from ensemble_runtime.functions.lifetime import Lifetime
 from ensemble_runtime.functions.predict.transform import PredictFunction
+from ensemble_runtime.functions.project.entry import find_project_app, guard_call
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.versions import LiveVersion
@@ -124,6 +129,24 @@ def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program
     instance = create_instance(view, [cells[name] for name in names], config.devices[0], version.models, doorbells)
     trim_heap()  # the engines that were only tried
     return replace(program, models={name: instance.model(cells[name]) for name in names})
+
+
+def start_app(program: Program) -> None:
+    """Start the lifespan of an ASGI app in its worker, and accelerate the estimators that it loads.
+
+    Raises:
+        StartupError: The app has reported a failure.
+    """
+    app = find_project_app()
+    if not isinstance(app, AsgiApp):
+        return
+    function = find_predict_function(program.chain)
+    assert isinstance(function, PredictFunction)
+    use_loop(uvloop.new_event_loop())  # `save` does not use it, because it hides connections from audit hooks
+    with guard_call(), function.apply_placement():
+        app.start()
+    function.attach_loaded_models()  # the members' own copies are frozen, so the search does not find them
+    _accelerate_direct_calls(program)
 
 
 def _accelerate_direct_calls(program: Program) -> bool:

@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import chain as flatten
 from typing import Any
 
 from ensemble_runtime.config import DeviceKind, ModelFormat, RuntimeConfig
@@ -27,6 +26,7 @@ from ensemble_runtime.functions.tables import get_table_key
 from ensemble_runtime.functions.transform import BatchResult, RecordFailure, RequestOutcome, SavedRecordFunctions
 from ensemble_runtime.shm.transform_channel import (
     Answered,
+    Command,
     Dropped,
     Failed,
     Opened,
@@ -69,6 +69,8 @@ class _OpenTask:
 class RecordRunner:
     """Runs a chain whose only transform is a saved one."""
 
+    _cell_members_class = CellMembers
+
     def __init__(
         self,
         transform: SavedRecordFunctions,
@@ -76,8 +78,9 @@ class RecordRunner:
         table: TransformTable,
         session: WorkerSession,
         flush_files: Callable[[], None],
+        commands: Iterator[Command],
     ) -> None:
-        """`transform` is the only one of the program."""
+        """`transform` is the only one of the program, and `commands` yields those of the gateway."""
         config = program.version.config
         self._flush_files = flush_files if transform.options.side_effects else None
         self._transform = transform
@@ -88,7 +91,7 @@ class RecordRunner:
         self._is_batched = transform.options.batched
         self._has_rule = not transform.options.reads_members
         self._has_gpu = config.has_gpu_workers
-        self._commands = flatten.from_iterable(session.receive())
+        self._commands = commands
         self._requests = RequestReader(list(map(str, transform.layout.record.names)))
         self._get_settings = lru_cache(self._create_settings)
         self._pace = Pace(
@@ -112,7 +115,7 @@ class RecordRunner:
         padder = Padder(_list_paddings(transform), config, table.has_stopped_padding[worker_set : worker_set + 1])
         specs = transform.context.parts.inputs
         has_own_methods = transform.options.predict
-        return CellMembers(
+        return self._cell_members_class(
             guards, self._session, self._commands, specs, sampled, padder, has_own_methods=has_own_methods
         )
 
@@ -123,8 +126,7 @@ class RecordRunner:
             DeviceUnavailableError: A record has broken the CUDA context, so the process must be replaced.
         """
         sample_time = -math.inf
-        for command in self._commands:
-            assert isinstance(command, Run)
+        for command in self._read_runs():
             started = self._session.read_code_seconds()
             if self._transform.shares_calls:
                 self._session.time_group(is_running=len(command.tasks) > 1)
@@ -138,6 +140,11 @@ class RecordRunner:
                 sample_time = finished + _SAMPLE_SECONDS
                 self._pace.record(finished - started, len(command.tasks), records)
                 self._publish_pace()
+
+    def _read_runs(self) -> Iterator[Run]:
+        for command in self._commands:
+            assert isinstance(command, Run)
+            yield command
 
     def _publish_pace(self) -> None:
         self._table.held_tasks[self._worker] = self._pace.held_tasks
@@ -166,12 +173,19 @@ class RecordRunner:
         session.send_held()
         return count
 
+    def _claim(self, number: int) -> bool:
+        """Publish that a task starts. If the gateway has revoked it, hold the reply that ends it, and return False."""
+        # The order matters: the gateway revokes first, and later takes back the tasks that have not been published.
+        if number > self._table.started_task[self._worker]:  # an ASGI worker publishes a record before its thread does
+            self._table.started_task[self._worker] = number
+        is_revoked = number <= self._table.revoked_task[self._worker]
+        if is_revoked:
+            self._session.hold(Dropped(number))
+        return not is_revoked
+
     def _open(self, number: int, first_item: int, source: object, settings: RecordSettings) -> _OpenTask | None:
         """Return the records of a task, or else None after a reply that ends it."""
-        # The order matters: the gateway revokes first, and later takes back the tasks that have not been published.
-        self._table.started_task[self._worker] = number
-        if number <= self._table.revoked_task[self._worker]:
-            self._session.hold(Dropped(number))
+        if not self._claim(number):
             return None
         if isinstance(source, dict):
             count = count_rows(source)

@@ -72,20 +72,26 @@ class WorkerSession:
                 return
             yield cast(list[Command], decoder.feed(buffer[:size]))
 
+    def fileno(self) -> int:
+        """Return the descriptor that is readable when `receive` has more."""
+        return self._connection.fileno()
+
     def stop_receiving(self) -> None:
         """End `receive` as if the gateway had gone."""
         with suppress(OSError):  # it has
             self._connection.shutdown(socket.SHUT_RD)
 
     def hold(self, *replies: Reply) -> None:
-        """Keep replies for the next frame. Only a worker with a single thread may do that."""
-        self._held += replies
+        """Keep replies for the next frame."""
+        with self._send_lock:
+            self._held += replies
 
     def send_held(self) -> None:
         """Send the replies that `hold` has kept, if there are any."""
-        if self._held:
-            self._write_frame(self._held)
-            self._held.clear()
+        with self._send_lock:
+            if self._held:
+                self._write_frame(self._held)
+                self._held.clear()
 
     def send(self, *replies: Reply) -> None:
         """Send replies in one frame, after those that are held."""

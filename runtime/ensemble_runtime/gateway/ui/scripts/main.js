@@ -21,7 +21,8 @@ function setLocked(isLocked) {
 
 async function refresh() {
   const status = await fetchStatus();
-  await followEnsemble(status);
+  byId("request").hidden = status.is_app;  // A web app has its own clients, and takes no records.
+  if (!status.is_app) await followEnsemble(status);
   setLocked(false);
   showStatus(status);
 }
