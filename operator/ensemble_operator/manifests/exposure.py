@@ -34,20 +34,20 @@ _TLS_FOLDER, _API_KEYS_FOLDER = "/etc/ensemble-tls", "/etc/ensemble-keys"
 GRPC_PORT = 8001
 """Triton's default gRPC port."""
 _METRICS_PORTS = (8002, 8003, 8004)
-"""Candidates for the metrics port, which is separate if clients need TLS or an API key. The first free one is used."""
+"""Candidates for the metrics port, which is separate with TLS, API keys or a web app. The first free one is used."""
 
 
-def with_default_ports(serving: Serving) -> Serving:
-    """Fill in the default gRPC and metrics ports where the manifest leaves them unset."""
-    if serving.grpc_port is None and GRPC_PORT not in serving.ports.values():
+def with_default_ports(serving: Serving, *, is_app: bool = False) -> Serving:
+    """Fill in the default gRPC and metrics ports where the manifest leaves them unset. A web app has no gRPC."""
+    if serving.grpc_port is None and GRPC_PORT not in serving.ports.values() and not is_app:
         serving = serving.model_copy(update={"grpc_port": GRPC_PORT})
-    if (serving.tls or serving.api_keys) and serving.metrics_port is None:
+    if (serving.tls or serving.api_keys or is_app) and serving.metrics_port is None:
         free = next(port for port in _METRICS_PORTS if port not in serving.ports.values())
         serving = serving.model_copy(update={"metrics_port": free})
     return serving
 
 
-def configure_head_serving(serving: Serving) -> Serving:
+def configure_head_serving(serving: Serving, *, is_app: bool) -> Serving:
     """Return the serving settings of a head pod, with Secret names replaced by their mount paths.
 
     Raises:
@@ -61,7 +61,8 @@ def configure_head_serving(serving: Serving) -> Serving:
         _require_secret(keys.secret_name, "apiKeys")
         keys = ApiKeys(file=_API_KEYS_FOLDER, max_requests=keys.max_requests)
     log = resolve_log_in_pod(serving.prediction_log)
-    return with_default_ports(serving).model_copy(update={"tls": tls, "api_keys": keys, "prediction_log": log})
+    serving = with_default_ports(serving, is_app=is_app)
+    return serving.model_copy(update={"tls": tls, "api_keys": keys, "prediction_log": log})
 
 
 def configure_shard_serving(serving: Serving) -> Serving:

@@ -242,17 +242,19 @@ def _find_gpu_claim(workload: Workload) -> Object | None:
     return {"resourceClaimTemplateName": workload.claim_template} if workload.claim_template else None
 
 
-def add_serving_settings(spec: Object, serving: Serving) -> None:
+def add_serving_settings(spec: Object, serving: Serving, *, is_app: bool = False) -> None:
     """Add ports, probes and a termination grace period for requests in flight."""
     drain = math.ceil(serving.drain_ms / 1000)
     startup = math.ceil(serving.startup_timeout_ms / 1000) + 2 * _SLACK_SECONDS  # the runtime's timeout fires first
     ports = {"http": PORT, "grpc": serving.grpc_port, "metrics": serving.metrics_port, "page": serving.page_port}
-    scheme: Object = {} if serving.tls is None else {"scheme": "HTTPS"}
+    target: Object = {"port": "http"} if serving.tls is None else {"port": "http", "scheme": "HTTPS"}
+    if is_app:  # it may have routes of these names, and a probe must not wait behind its requests
+        target = {"port": "metrics"}
     spec["containers"][0] |= {
         "ports": [{"name": n, "containerPort": port, "protocol": "TCP"} for n, port in ports.items() if port],
-        "startupProbe": _build_probe("ready", scheme, period=1, failures=startup),
-        "readinessProbe": _build_probe("ready", scheme, period=2, failures=2),
-        "livenessProbe": _build_probe("live", scheme, period=10, failures=3),
+        "startupProbe": _build_probe("ready", target, period=1, failures=startup),
+        "readinessProbe": _build_probe("ready", target, period=2, failures=2),
+        "livenessProbe": _build_probe("live", target, period=10, failures=3),
         "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", _PRE_STOP_COMMAND]}}},
     }
     spec |= {"restartPolicy": "Always", "terminationGracePeriodSeconds": PRE_STOP_SECONDS + drain + _SLACK_SECONDS}
@@ -295,9 +297,9 @@ def _override_resources(resources: Object, placement: Placement) -> Object:
     return {"requests": requests} | ({"limits": limits} if limits else {})
 
 
-def _build_probe(path: str, scheme: Object, *, period: int, failures: int) -> Object:
+def _build_probe(path: str, target: Object, *, period: int, failures: int) -> Object:
     return {
-        "httpGet": {"path": f"/v2/health/{path}", "port": "http", **scheme},
+        "httpGet": {"path": f"/v2/health/{path}", **target},
         "periodSeconds": period,
         "failureThreshold": failures,
         "timeoutSeconds": 5,

@@ -61,6 +61,7 @@ from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.manifests.transforms import get_planned_transforms
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig
+from ensemble_runtime.config.transforms.spec import find_app_options
 from ensemble_runtime.config.updates import Update, Version
 from ensemble_runtime.versions.pins import to_versions
 
@@ -128,7 +129,7 @@ def build_replica_objects(
         )
         template = build_pod(workload, ensemble.spec.placement, settings)
         spec = template.spec
-        add_serving_settings(spec, config.serving)
+        add_serving_settings(spec, config.serving, is_app=part.head and find_app_options(config) is not None)
         add_update_volume(spec)
         _add_scheduling_hints(template, plan, {labels.ENSEMBLE: owner.name, labels.REVISION: pod_revision})
         download_secrets = select_download_secrets(ensemble.spec, is_head=part.head)

@@ -33,6 +33,7 @@ from ensemble_runtime.config import Combination, DeviceKind, Listen, Member, Pre
 from ensemble_runtime.config.non_finite import can_pass_non_finite
 from ensemble_runtime.config.serving import MAX_DURATION_MS
 from ensemble_runtime.config.stacking import is_stacked
+from ensemble_runtime.config.transforms.spec import find_app_options
 
 PORT = 8000
 _TIMEOUT_FACTOR = 3
@@ -98,6 +99,7 @@ def build_head_config(
             rows[member] += size
         cells += (config.Cell(device=remote.name, member=member, batch_size=size) for member, size in rows.items())
         remotes.append(remote)
+    serving = set_transform_workers(_extend_member_timeout(spec.serving, plan), plan)
     return RuntimeConfig(
         name=ensemble.metadata.name,
         members=tuple(resolve_member_in_pod(to_runtime_member(m, digests[m.name])) for m in spec.members),
@@ -108,7 +110,7 @@ def build_head_config(
         devices=tuple(_build_slot(device, part, plan) for device in part.devices),
         cells=tuple(cells),
         remotes=tuple(remotes),
-        serving=configure_head_serving(set_transform_workers(_extend_member_timeout(spec.serving, plan), plan)),
+        serving=configure_head_serving(serving, is_app=find_app_options(spec) is not None),
         listen=_ALL_ADDRESSES,
         folds=_list_fused_groups(ensemble, plan),
         shared_layers=_list_sharing_members(plan),

@@ -90,6 +90,7 @@ from ensemble_operator.manifests.services import (
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Serving, Tls
+from ensemble_runtime.config.transforms.spec import find_app_options
 from ensemble_runtime.errors import EnsembleError
 
 ChildKey = tuple[Resource, str]
@@ -273,7 +274,8 @@ def _compute_object_changes(
     may_mix = step.mixed or (len(wanted) == 1 and limits.mix_revisions is not False)
     exclusive = choose_exclusive_revision(existing.pods, step.serving, may_mix=may_mix)
     pods = _select_pods(replica_objects, is_held_back=exclusive not in (None, decision.rollout.pod_revision))
-    serving = _find_served_ports(with_default_ports(ensemble.spec.serving), decision, step, existing)
+    serving = with_default_ports(ensemble.spec.serving, is_app=find_app_options(ensemble.spec) is not None)
+    serving = _find_served_ports(serving, decision, step, existing)
     children = [body for body in replica_objects if body["kind"] != "Pod"]
     children += preflight.dependencies
     unscheduled = list_scheduling_deadlines(existing.pods.values(), timeout, now)
