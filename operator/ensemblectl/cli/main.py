@@ -197,12 +197,6 @@ def _check_image_options(image: str | None, normalize: Normalization | None, tex
 @app.command(rich_help_panel=_CREATE)
 def save(
     folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The folder to write. It names the ensemble.")],
-    predict: Annotated[
-        str,
-        typer.Option(
-            metavar="MODULE:FUNCTION", help="Your function of one record, as infer:predict or src/infer.py:predict."
-        ),
-    ],
     data: Annotated[
         Path,
         typer.Option(
@@ -210,6 +204,23 @@ def save(
             help="Records as clients will send them: JSON Lines, JSON, CSV, Parquet or a folder of files.",
         ),
     ],
+    predict: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MODULE:FUNCTION", help="Your function of one record, as infer:predict or src/infer.py:predict."
+        ),
+    ] = None,
+    web_app: Annotated[
+        str | None,
+        typer.Option("--app", metavar="MODULE:APP", help="Or your WSGI or ASGI app, as app:app or 'app:create_app()'."),
+    ] = None,
+    path: Annotated[
+        str | None, typer.Option(metavar="ROUTE", help="The route of --app to which each record is posted.")
+    ] = None,
+    header: Annotated[
+        list[str] | None,
+        typer.Option(metavar="'NAME: VALUE'", help="A header of those requests, such as Content-Type. Repeatable."),
+    ] = None,
     project: Annotated[
         Path | None, typer.Option(metavar="DIR", help="The project's folder. Default: the working directory.")
     ] = None,
@@ -232,13 +243,19 @@ def save(
 
     It imports and runs your code, and compares a server's results with those of your function.
     """
+    from ensemblectl.saving.api import parse_headers
     from ensemblectl.saving.api import save as save_project
 
+    if predict is None and web_app is None:
+        raise typer.BadParameter("name your function with --predict, or your web app with --app")
     save_project(
         folder,
         member,
         data=data,
         predict=predict,
+        app=web_app,
+        path=path,
+        headers=parse_headers(header or ()),
         batched=batched,
         verify=not no_verify,
         project=project,

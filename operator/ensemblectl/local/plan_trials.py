@@ -68,7 +68,7 @@ def _measure_rate(prepared: PlanningInput, plan: Plan, inputs: Arrays | None) ->
     """Return the rows per second of a plan with its online settings. A free port lets it run beside `up`."""
     config = local_runtime_config(prepared, plan, Listen(host=_HOST, port=find_free_port(_HOST)))
     config = config.model_copy(update={"serving": configure_shard_serving(config.serving)})
-    with RuntimeProcess(config) as runtime:
+    with RuntimeProcess(config, is_private=True) as runtime:
         runtime.wait_until_ready(quiet=True)
         server = restore_examples(discover_model(runtime.url, config.name), prepared.ensemble.spec)
         return generate_load(server, _choose_saturating_load(server, plan), inputs=inputs).rows_per_second

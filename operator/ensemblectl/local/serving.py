@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from enum import Enum
+from functools import cache
 from pathlib import Path
 from typing import Any, Self
 from urllib.parse import unquote
@@ -17,11 +18,11 @@ from ensemble_operator.manifests.gateway_capacity import count_required_gateways
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner import Plan
 from ensemble_runtime.commands.table import SERVE
-from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, core_count
+from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, Serving, core_count
 from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
 from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
 from ensemble_runtime.config.sizes import shared_memory_bound
-from ensemble_runtime.config.transforms.spec import is_stateful
+from ensemble_runtime.config.transforms.spec import find_app_options, is_stateful
 from ensemble_runtime.config.updates import SNAPSHOTS_VARIABLE
 from ensemble_runtime.errors import PortTakenError
 from ensemble_runtime.shm.transform_link import EXIT_SECONDS
@@ -81,7 +82,11 @@ class RuntimeProcess:
         self._cleanup = ExitStack()
         host = config.listen.host
         scheme = "http" if config.serving.tls is None else "https"
-        self.url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{config.listen.port}"
+        address = f"[{host}]" if ":" in host else host
+        self.url = f"{scheme}://{address}:{config.listen.port}"
+        metrics_port = config.serving.metrics_port
+        self._status_url = f"http://{address}:{metrics_port}" if metrics_port else self.url
+        """The metrics port needs no API key, and no web app can shadow it."""
 
         arguments = [] if updates is None else ["--updates", str(updates)]
         variables = {REPORTED_VARIABLE: "1", **describe_writes_folder(config)}
@@ -92,7 +97,8 @@ class RuntimeProcess:
             variables[SNAPSHOTS_VARIABLE] = self._cleanup.enter_context(snapshots)
         if is_private:
             variables[PRIVATE_VARIABLE] = "1"
-        if tuning.value is not None and not is_stateful(config):  # tuning later would replace the workers
+        # Tuning later would replace the workers, and any route of a web app may keep state in them.
+        if tuning.value is not None and not is_stateful(config) and find_app_options(config) is None:
             variables[PROVISIONAL_VARIABLE] = tuning.value
         stop_seconds = config.serving.drain_ms / 1000 + _GRACE_SECONDS
         subcommand = start_subcommand(
@@ -127,10 +133,10 @@ class RuntimeProcess:
         total = len(self._config.cells)
         with progress(quiet=quiet) as bar:
             task = bar.add_task("loading", total=total, detail=f"0 of {total} cells")
-            while not is_ready(self.url, own=True):
+            while not is_ready(self._status_url, own=True):
                 if (code := self._process.wait(0)) is not None:
                     raise RuntimeEndedError(code)
-                states = _list_cell_states(self.url)
+                states = _list_cell_states(self._status_url)
                 if any(state != "Starting" for state in states):
                     on_loading()
                 ready = states.count("Ready")
@@ -149,14 +155,13 @@ class RuntimeProcess:
         return code is not None
 
     def read_statistics(self) -> Any:
-        """Return the model's statistics. The metrics port, if there is one, needs no API key.
+        """Return the model's statistics.
 
         Raises:
             ServerUnreachableError: The connection failed.
             ServerRefusedError: The API key is missing or wrong.
         """
-        port, host = self._config.serving.metrics_port, self.url.partition("://")[2].rpartition(":")[0]
-        return get_json(f"http://{host}:{port}" if port else self.url, "/v2/models/stats", own=True)["model_stats"][0]
+        return get_json(self._status_url, "/v2/models/stats", own=True)["model_stats"][0]
 
     def stop(self) -> None:
         """Send SIGTERM and wait; kill the runtime after the drain time plus a grace period, or on Ctrl-C."""
@@ -215,6 +220,8 @@ def local_runtime_config(
 ) -> RuntimeConfig:
     """Build the runtime configuration; unless the manifest sets `gateways`, `count_required_gateways` derives it."""
     config = build_local_config(prepared.ensemble, prepared.digests, plan, listen)
+    if find_app_options(config) is not None:
+        config = config.model_copy(update={"serving": _add_own_ports(config.serving, listen)})
     needed = count_required_gateways(prepared.ensemble.spec, plan, is_binary=is_binary)
     if needed == 1 or config.serving.gateways is not None or is_stateful(config):  # each gateway needs a worker
         return config
@@ -222,6 +229,24 @@ def local_runtime_config(
     if gateways <= 1:
         return config
     return config.model_copy(update={"serving": config.serving.model_copy(update={"gateways": gateways})})
+
+
+def _add_own_ports(serving: Serving, listen: Listen) -> Serving:
+    """Give the metrics and the web UI ports of their own, because the HTTP port is a web app's."""
+    metrics_port, page_port = _find_side_ports(listen.port)
+    ports = {"metrics_port": serving.metrics_port or metrics_port}
+    if serving.page:
+        ports["page_port"] = serving.page_port or page_port
+    return serving.model_copy(update=ports)
+
+
+@cache
+def _find_side_ports(main_port: int) -> tuple[int, int]:
+    """Return two free ports. They stay the same for a server, or each new version would need a restart."""
+    with socket.socket() as first, socket.socket() as second:
+        first.bind(("127.0.0.1", 0))
+        second.bind(("127.0.0.1", 0))
+        return first.getsockname()[1], second.getsockname()[1]
 
 
 def describe_gateway_limit(prepared: PlanningInput, plan: Plan) -> str | None:

@@ -9,15 +9,20 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from ensemble_runtime.config.transforms.functions import AppOptions
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.functions.apps.interfaces import accepts_arguments
+from ensemble_runtime.functions.project.index import Entry
 from ensemblectl.messages import note, show_notes
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
 from ensemblectl.saving.observing.predict.reference import run_reference
 from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.project.apps import parse_headers, read_app_options, suggest_app
 from ensemblectl.saving.project.live import find_pickling_obstacle, reserve_surveyed_rows
 from ensemblectl.saving.project.requests import Options, make_request
 from ensemblectl.saving.project.steps import run_survey, save_project
+from ensemblectl.saving.project.survey import list_user_modules
 from ensemblectl.saving.project.target import find_source, parse_target
 from ensemblectl.saving.reading.records.data_files import read_data
 from ensemblectl.saving.reading.records.file_records import describe_file_records
@@ -29,7 +34,7 @@ from ensemblectl.saving.tensors.rules import read_weighting
 from ensemblectl.saving.writing.folder import MANIFEST
 from ensemblectl.saving.writing.settings.argument import declares_side_effects, read_argument
 
-__all__ = ["SaveReport", "save"]
+__all__ = ["SaveReport", "parse_headers", "save"]
 
 _DECLARED_EFFECT = "`manifest` declares `sideEffects`"
 
@@ -41,6 +46,9 @@ def save(
     *,
     data: Any,
     predict: Callable[[Any], Any] | str | None = None,
+    app: Any = None,
+    path: str | None = None,
+    headers: Mapping[str, str] | None = None,
     rule: str | None = None,
     weights: Mapping[str, float] | Sequence[float] | None = None,
     postprocess: Callable[[Any, Any], Any] | None = None,
@@ -66,6 +74,10 @@ def save(
 
             ensemblectl.save("fraud", predict="infer:predict", data="records.jsonl")
 
+        Serve a Flask or FastAPI app with all its routes, and accelerate the models that ``/predict`` calls::
+
+            ensemblectl.save("fraud", app="app:app", path="/predict", data="bodies.jsonl")
+
     Args:
         folder: The destination, whose name is the ensemble's. The files of an earlier `save` in it are replaced,
             but your settings and comments in its manifest stay.
@@ -79,6 +91,11 @@ def save(
         predict: The whole ensemble as one function of a record, which calls the models itself. `members` then names
             those whose calls are to be planned; ``{}`` disables all engines. A string such as ``infer:predict`` names
             the function of a project, which is saved from its source.
+        app: In place of `predict`, a WSGI or an ASGI app of a project, such as ``app:app`` or ``app:create_app()``.
+            It may also be the object, if an importable module holds it.
+        path: The route of `app` to which each record of `data` is posted.
+        headers: Those of these requests. Content-Type decides how a record is encoded, and is JSON by default.
+            ``$NAME`` in a value stands for an environment variable.
         rule: Without `combine`, a built-in rule. The default is the mean.
         weights: The members' weights in that rule, by name or in their order.
         postprocess: Takes the rule's output for a record's rows, and the record. It returns what `combine` may return.
@@ -97,21 +114,21 @@ def save(
         EnsembleError: The ensemble cannot be served as it is, or the served results differ. The folder is unchanged.
     """
     has_rule = rule is not None or weights is not None
+    has_function = any(function is not None for function in (predict, combine, postprocess))
+    app_options = _read_app(app, path, headers, has_conflict=any((has_function, has_rule, batched, explain)))
     last_function = _choose_last_function(combine, postprocess, predict, has_rule=has_rule)
     destination = Path(folder).expanduser()
     options = Options(include, exclude, batched=batched, verify=verify, explain=explain, manifest=manifest)
     ledger = RunLedger(_DECLARED_EFFECT if declares_side_effects(read_argument(manifest)) else None)
-    if isinstance(predict, str):
-        root = Path(project or ".").expanduser().resolve()
-        request = make_request(destination, root, parse_target(predict, root), data, options, members)
+    if isinstance(predict, str) or app_options is not None:
+        root, entry = _find_entry(predict, app, app_options, project)
+        request = make_request(destination, root, entry, data, options, members)
         request = replace(request, ledger=ledger)
         report = save_project(request, run_survey(request))
     elif project is not None:
         raise SaveError('`project` needs the name of its function, as in predict="infer:predict"')
     else:
-        if isinstance(data, str | os.PathLike):
-            files = read_data(Path(data).expanduser(), is_batched=batched)
-            data = describe_file_records(files.paths)[0] if files.records is None else files.records
+        data = _read_records(data, is_batched=batched)
         models = {} if members is None and predict is not None else members
         arguments = read_arguments(models, last_function, data, predict=predict, batched=batched)
         definition = replace(arguments.definition, has_postprocess=postprocess is not None)
@@ -125,6 +142,41 @@ def save(
     with show_notes():
         note(str(report))
     return report
+
+
+def _read_app(
+    app: Any, path: str | None, headers: Mapping[str, str] | None, *, has_conflict: bool
+) -> AppOptions | None:
+    """Return how records are posted to a web app, if there is one."""
+    if app is None and (path is not None or headers):
+        raise SaveError("--path and --header describe the requests to a web app; name it with --app")
+    if app is None:
+        return None
+    if has_conflict:
+        raise SaveError("`app` is the whole ensemble; remove any other function or rule, `batched` and `explain`")
+    return read_app_options(path, headers or {})
+
+
+def _find_entry(
+    predict: Any, app: Any, options: AppOptions | None, project: str | os.PathLike[str] | None
+) -> tuple[Path, Entry]:
+    """Return the folder of a project, and its function or its web app."""
+    root = Path(project or ".").expanduser().resolve()
+    target = predict if app is None else app
+    if isinstance(target, str):
+        return root, parse_target(target, root, options)
+    source = find_source(app)
+    if source is None:
+        raise SaveError('app: no importable module holds this object; put it into a file, and pass app="app:app"')
+    return source[0], source[1].model_copy(update={"app": options})
+
+
+def _read_records(data: Any, *, is_batched: bool) -> Any:
+    """Return the records in a file or a folder, and any other `data` as it is."""
+    if not isinstance(data, str | os.PathLike):
+        return data
+    files = read_data(Path(data).expanduser(), is_batched=is_batched)
+    return describe_file_records(files.paths)[0] if files.records is None else files.records
 
 
 def _save_objects(destination: Path, arguments: Arguments, options: Options, predict: Any, data: Any) -> SaveReport:
@@ -174,6 +226,10 @@ def _choose_last_function(combine: Any, postprocess: Any, predict: Any, *, has_r
     if predict is not None:
         if has_rule or combine is not None or postprocess is not None:
             raise SaveError("`predict` is the whole ensemble; remove `combine`, `postprocess`, `rule` and `weights`")
+        takes_record = not callable(predict) or accepts_arguments(predict, 1)
+        suggestion = None if takes_record else suggest_app(predict, list_user_modules())
+        if suggestion is not None:
+            raise SaveError(suggestion)
         if inspect.iscoroutinefunction(predict):
             raise SaveError("predict: got an async function; pass `lambda record: asyncio.run(predict(record))`")
         return predict

@@ -16,6 +16,8 @@ from ensemble_runtime.config.example_requests import (
     has_named_columns,
 )
 from ensemble_runtime.config.transforms.base import ItemSignature
+from ensemble_runtime.config.transforms.functions import MULTIPART_TYPE, AppOptions
+from ensemble_runtime.config.transforms.spec import find_app_options
 from ensemblectl.cli.output import OutputFormat, emit
 from ensemblectl.client.server import API_KEY_VARIABLE
 from ensemblectl.messages import announce, note
@@ -55,6 +57,8 @@ def serve(
             document["startupSeconds"] = {
                 stage.value: round(seconds, 2) for stage, seconds in deployment.startup_seconds.items()
             }
+            if deployment.config.serving.ports:
+                document["ports"] = deployment.config.serving.ports
             if deployment.measured_rate:
                 document["measuredRate"] = deployment.measured_rate
             emit(output, document, lambda: "")
@@ -79,11 +83,28 @@ def serve(
 
 def ready_message(config: RuntimeConfig, url: str) -> str:
     """Return the message that announces a ready server, with example commands."""
-    location = f"{url}, with a web UI" if config.serving.page else url
+    app = find_app_options(config)
+    location = f"{url}, with a web UI" if config.serving.page and app is None else url
     key_hint = f", with an API key in {API_KEY_VARIABLE}" if config.serving.api_keys else ""
-    lines = [f"'{config.name}' is ready at {location}", f"Ctrl-C stops it. In another terminal{key_hint}:"]
-    lines += [f"  {command}" for command in _list_example_commands(config, url)]
-    return "\n".join(lines)
+    lines = [f"'{config.name}' is ready at {location}"]
+    if app is not None:
+        lines.append(_describe_own_ports(config.serving, url))
+    lines.append(f"Ctrl-C stops it. In another terminal{key_hint}:")
+    commands = _list_example_commands(config, url) if app is None else [_format_app_command(config.serving, app, url)]
+    return "\n".join([*lines, *(f"  {command}" for command in commands)])
+
+
+def _describe_own_ports(serving: Serving, url: str) -> str:
+    origin = url.rpartition(":")[0]
+    metrics = f"Its metrics are at http://{origin.partition('://')[2]}:{serving.metrics_port}/metrics"
+    return f"{metrics}, and its web UI at {origin}:{serving.page_port}" if serving.page else metrics
+
+
+def _format_app_command(serving: Serving, app: AppOptions, url: str) -> str:
+    command = f"curl -s {_curl_options(serving)}{shlex.quote(url + app.path)}"
+    if app.content_type == MULTIPART_TYPE:
+        return f"{command} -F FIELD=@FILE"
+    return f"{command} -H {shlex.quote(f'Content-Type: {app.content_type}')} --data-binary @BODY"
 
 
 def _list_example_commands(config: RuntimeConfig, url: str) -> list[str]:

@@ -12,6 +12,7 @@ from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.functions.project.entry import start_project_app
 from ensemble_runtime.functions.project.loading import load_project
 from ensemble_runtime.functions.surroundings import Surroundings
 from ensemblectl.messages import format_names
@@ -70,6 +71,7 @@ def build_project(build: BuildRequest) -> SaveReport:
     progress.show("importing the stored copy", is_slow=True)
     try:
         root = load_project(build.files, build.variables.defaults, rehearsal)
+        start_project_app()
     except Exception as error:  # the user's code may raise anything
         cause = str(error) if isinstance(error, EnsembleError) else summarize_error(error)
         raise ReproductionError(f"the stored copy cannot be imported: {cause}") from error
@@ -230,6 +232,7 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str]) -> 
         modules=build.survey.modules,
         variables=build.variables,
         paths=build.paths,
+        app=build.survey.entry.app,
         results=[reference.results[row] for row in rows],
         varying=reference.varying,
         reason=_explain_no_members(request.members, has_models=bool(models)),

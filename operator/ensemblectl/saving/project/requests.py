@@ -9,11 +9,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ensemble_runtime.config.transforms.functions import MULTIPART_TYPE, AppOptions
 from ensemble_runtime.functions.project.index import Entry
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.project.apps import read_bodies
 from ensemblectl.saving.project.messages import NO_MEMBER, Request
 from ensemblectl.saving.reading.records.data_files import DataFiles, read_data
-from ensemblectl.saving.reading.records.file_records import describe_file_records, list_sent_files, locate_files
+from ensemblectl.saving.reading.records.file_records import (
+    FileArguments,
+    describe_file_records,
+    list_sent_files,
+    locate_files,
+)
 
 
 @dataclass(frozen=True)
@@ -40,12 +47,9 @@ def make_request(
         raise SaveError("members: a project loads its own models; leave it out, or narrow them with a list of names")
     files = DataFiles((), data)
     if isinstance(data, str | os.PathLike):
-        files = read_data(Path(data).expanduser().absolute(), is_batched=options.batched)
-    if files.records is None:
-        records, file_arguments = describe_file_records(files.paths)
-    else:
-        folders = [Path.cwd(), root, *(path.parent for path in files.paths[:1])]
-        records, file_arguments = locate_files(files.records, folders)
+        path = Path(data).expanduser().absolute()
+        files = read_data(path, is_batched=options.batched) if entry.app is None else read_bodies(path, entry.app)
+    records, file_arguments = _locate_files(files, root, entry.app)
     return Request(
         destination=destination.absolute(),
         root=root,
@@ -62,6 +66,22 @@ def make_request(
         explain=options.explain,
         manifest=options.manifest,
     )
+
+
+def _locate_files(files: DataFiles, root: Path, app: AppOptions | None) -> tuple[Any, FileArguments]:
+    """Return the records with a `Path` for each file, and the form in which the function gets those."""
+    if files.records is None:
+        records, arguments = describe_file_records(files.paths)
+        if app is not None and app.posts_json:
+            remedy = f"pass --header 'Content-Type: {MULTIPART_TYPE}' for the field `file`, or their own media type"
+            raise SaveError(f"data: got a folder of files, which JSON cannot hold; {remedy}")
+        is_upload = app is not None and app.content_type == MULTIPART_TYPE
+        return records, FileArguments() if is_upload else arguments
+    if app is not None and app.content_type != MULTIPART_TYPE:
+        return files.records, FileArguments()
+    folders = [Path.cwd(), root, *(path.parent for path in files.paths[:1])]
+    records, arguments = locate_files(files.records, folders)
+    return records, arguments if app is None else FileArguments()
 
 
 def _normalize(path: Path) -> Path:

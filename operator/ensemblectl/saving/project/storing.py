@@ -12,6 +12,7 @@ from ensemble_runtime.functions.project.index import ProjectIndex
 from ensemblectl.messages import format_names
 from ensemblectl.saving.packing.distributions.installed import read_installation
 from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.project.apps import list_header_variables
 from ensemblectl.saving.project.files import summary
 from ensemblectl.saving.project.files.archive import ArchiveWriter, StoredProject
 from ensemblectl.saving.project.files.elsewhere import Elsewhere, Scope, find_elsewhere, list_named_repositories
@@ -23,6 +24,9 @@ from ensemblectl.saving.project.files.texts import Mentions, read_text
 from ensemblectl.saving.project.messages import Request, Survey
 from ensemblectl.saving.reading.project import UsedPaths
 from ensemblectl.saving.reading.variables import Variables
+
+_WEB_FOLDERS = ("static", "staticfiles", "templates")
+"""Frameworks read them by convention, so no code names them, and the sample requests none of their files."""
 
 
 @dataclass(frozen=True)
@@ -58,6 +62,8 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
     own_files = [path for path in read if root in path.parents]
     mentions = Mentions()
     mentions.add_files({*own_files, *survey.sources})
+    if request.entry.app is not None:
+        mentions.paths.update(_WEB_FOLDERS)
     elsewhere.whole_folders.update(list_named_repositories(mentions.literals))
     usage = Usage(read, set(map(Path, accesses.written)), {*request.sent_files, *request.data_files}, mentions)
     selection = select_files(patterns, elsewhere, usage, request.destination.resolve())
@@ -72,7 +78,8 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
     environment = {**os.environ, **dotenv}
     locations = select_locations(environment, roots, Path.home())
     others = {name: value for name, value in environment.items() if locations.get(name) is None}
-    variables = select_variables(others, {*accesses.variables, *mentions.list_variables(others), *dotenv}, roots)
+    named = {*mentions.list_variables(others), *list_header_variables(request.entry.app)}
+    variables = select_variables(others, {*accesses.variables, *named, *dotenv}, roots)
     written_outside = filter(Path.is_absolute, map(Path, paths.written))  # a rehearsal writes these into its copy
     index = ProjectIndex(
         entry=survey.entry,

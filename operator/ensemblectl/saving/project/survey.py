@@ -12,11 +12,20 @@ from pathlib import Path
 from types import ModuleType
 
 from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.errors import StartupError
 from ensemble_runtime.functions.event_loop import wait_for_tasks
 from ensemble_runtime.functions.generators import watch_seeds
 from ensemble_runtime.functions.lifetime import Lifetime
-from ensemble_runtime.functions.project.entry import EntryError, Guard, call_project, import_entry
+from ensemble_runtime.functions.project.entry import (
+    EntryError,
+    Guard,
+    call_project,
+    get_project_function,
+    import_entry,
+    start_project_app,
+)
 from ensemble_runtime.functions.project.index import Entry
+from ensemble_runtime.functions.signatures import unwrap_function
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
 from ensemblectl.saving.observing.predict.reference import (
@@ -30,6 +39,7 @@ from ensemblectl.saving.observing.predict.results import compute_results
 from ensemblectl.saving.packing.distributions.installed import read_installation
 from ensemblectl.saving.packing.user_code import is_user_module, is_user_source, select_installed
 from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.project.apps import suggest_app
 from ensemblectl.saving.project.files.access import AccessRecorder
 from ensemblectl.saving.project.files.changes import FileChanges
 from ensemblectl.saving.project.messages import Request, Survey
@@ -67,9 +77,9 @@ def survey_project(request: Request) -> Survey:
     try:
         reference, rewritten = _run_sample(request, arguments, recorder, changes, lifetime, progress)
     except SaveError as error:
-        raise SaveError(f"{error}{_locate(error.__cause__)}") from error
+        raise SaveError(_describe_failure(error, request.entry)) from error
 
-    modules = _list_user_modules()
+    modules = list_user_modules()
     sources = [Path(vars(module)["__file__"]).absolute() for module in modules]
     renamed = dict(_list_renamed_packages())
     packages = sorted({*map(_find_package, modules), *map(Path, renamed.values())})
@@ -90,6 +100,13 @@ def survey_project(request: Request) -> Survey:
     )
 
 
+def _describe_failure(error: SaveError, entry: Entry) -> str:
+    suggestion = suggest_app(unwrap_function(get_project_function()), list_user_modules())
+    if entry.app is None and suggestion is not None:
+        return suggestion
+    return f"{error}{_locate(error.__cause__)}"
+
+
 def _run_sample(
     request: Request,
     arguments: Arguments,
@@ -101,7 +118,7 @@ def _run_sample(
     """Return the reference, and `Survey.rewritten`."""
     definition, ledger = arguments.definition, request.ledger
     sample = arguments.sample if request.surveyed_rows is None else arguments.sample.take(request.surveyed_rows)
-    watch = RepetitionWatch(_list_user_modules, ledger, SUBJECT)
+    watch = RepetitionWatch(list_user_modules, ledger, SUBJECT)
     with recorder.record():
         reference = run_first_pass(definition, sample, progress, ledger, watch)
     lifetime.find_files()
@@ -150,7 +167,7 @@ class _CallCounter:
 
 
 def _has_exit_handlers() -> bool:
-    sources = [Path(vars(module)["__file__"]) for module in _list_user_modules()]
+    sources = [Path(vars(module)["__file__"]) for module in list_user_modules()]
     return any("atexit" in _list_imports(path) for path in sources)
 
 
@@ -162,10 +179,12 @@ def read_project_arguments(request: Request, file_arguments: FileArguments, memb
 
 
 def _import(entry: Entry, guard: Guard) -> None:
+    option = "predict" if entry.app is None else "app"
     try:
         import_entry(entry, guard=guard)
-    except EntryError as error:
-        raise SaveError(f"predict: {error}") from error
+        start_project_app()
+    except (EntryError, StartupError) as error:
+        raise SaveError(f"{option}: {error}") from error
     except SystemExit as error:
         remedy = 'give its arguments defaults, or move that code below `if __name__ == "__main__":`'
         raise SaveError(f"importing {entry.module} has exited with {error.code!r}{_locate(error)}; {remedy}") from error
@@ -173,7 +192,7 @@ def _import(entry: Entry, guard: Guard) -> None:
         lacks_entry = isinstance(error, ModuleNotFoundError) and f"{entry.module}.".startswith(f"{error.name}.")
         if lacks_entry:
             remedy = "run `save` in the project's folder, or name the file, as in src/infer.py:predict"
-            raise SaveError(f"predict: {entry.working_folder} has no module {entry.module}; {remedy}") from error
+            raise SaveError(f"{option}: {entry.working_folder} has no module {entry.module}; {remedy}") from error
         raise SaveError(f"importing {entry.module} fails: {summarize_error(error)}{_locate(error)}") from error
 
 
@@ -220,7 +239,8 @@ def _find_removed_files(arguments: Arguments, recorder: AccessRecorder) -> list[
     return sorted(removed[0] & removed[1])
 
 
-def _list_user_modules() -> list[ModuleType]:
+def list_user_modules() -> list[ModuleType]:
+    """Return the loaded modules whose source is the user's."""
     modules = []
     for module in filter(is_user_module, list(sys.modules.values())):
         file = vars(module).get("__file__")

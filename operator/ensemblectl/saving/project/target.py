@@ -9,34 +9,44 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from ensemble_runtime.config.transforms.functions import AppOptions
 from ensemble_runtime.functions.project.index import Entry
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.user_code import is_user_module
 
-_TARGET = re.compile(r"(?P<module>[^:]+?)\s*:\s*(?P<attribute>\w+(\.\w+)*)(\(\))?")
+_TARGET = re.compile(r"(?P<module>[^:]+?)\s*:\s*(?P<attribute>\w+(\.\w+)*)(\((?P<arguments>.*)\))?")
 _EXAMPLE = "a function as MODULE:FUNCTION, such as infer:predict or src/infer.py:model.predict"
+_APP_EXAMPLE = "an app as MODULE:APP, such as app:app, src/main.py:app or 'app:create_app()'"
 
 
-def parse_target(target: str, root: Path) -> Entry:
-    """Return the entry for the name of a function in a project's folder.
+def parse_target(target: str, root: Path, app: AppOptions | None = None) -> Entry:
+    """Return the entry for the name of a function in a project's folder, or with `app` for that of a web app.
 
     Raises:
         SaveError: The name is malformed, or its file is missing.
     """
     match = _TARGET.fullmatch(target.strip())
-    if match is None:
-        raise SaveError(f"predict: got '{target}', expected {_EXAMPLE}")
+    option = "predict" if app is None else "app"
+    if match is None or (app is None and match["arguments"]):
+        raise SaveError(f"{option}: got '{target}', expected {_EXAMPLE if app is None else _APP_EXAMPLE}")
     module = match["module"].replace("\\", "/")
     if module.endswith(".py") or "/" in module:
         path = (root / f"{module.removesuffix('.py')}.py").resolve()
         if not path.is_file():
-            raise SaveError(f"predict: there is no file {path}; run `save` in the project's folder, or pass --project")
+            raise SaveError(f"{option}: there is no file {path}; run `save` in the project's folder, or pass --project")
         module, folder = _name_file(path)
         folders = [folder, root]
     else:
         folders = _find_import_paths(module, root)
     paths = tuple(dict.fromkeys(map(str, folders)))
-    return Entry(module=module, attribute=match["attribute"], working_folder=str(root), import_paths=paths)
+    return Entry(
+        module=module,
+        attribute=match["attribute"],
+        working_folder=str(root),
+        import_paths=paths,
+        app=app,
+        factory_arguments=None if app is None else match["arguments"],
+    )
 
 
 def _name_file(path: Path) -> tuple[str, Path]:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from ensemble_runtime.config.transforms.functions import MAX_PATHS
+from ensemble_runtime.config.transforms.functions import MAX_PATHS, AppOptions
 from ensemble_runtime.functions.layout import ModelIdentity
 from ensemblectl.messages import format_names
 from ensemblectl.saving.reading.records.plain_results import Result, VaryingKeys
@@ -65,6 +65,8 @@ class ImportedProject:
     """The installed modules that it names."""
     variables: Variables
     paths: UsedPaths
+    app: AppOptions | None
+    """Set if it is a web app."""
     results: Sequence[Result]
     """The reference for each record of the sample."""
     varying: VaryingKeys

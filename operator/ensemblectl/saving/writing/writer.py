@@ -80,16 +80,8 @@ class FolderWriter:
         spec = build_spec(self.signature, self.observation.rule, members, files, self.folder)
         if not self.observation.allows_engines:
             spec["disableEngines"] = True
-        if definition.varying:
-            spec["transforms"][0]["options"]["varyingResults"] = list(map(list, definition.varying))
-        if self.observation.has_list_records:
-            spec["transforms"][0]["options"]["listRecords"] = True
-        if self.observation.plain.is_sealed:
-            spec["transforms"][0]["options"]["sideEffects"] = True
-        if self.observation.is_stateful:
-            spec["transforms"][0]["options"]["stateful"] = True
-        if self.observation.gpu is not None:
-            spec["transforms"][0]["options"]["gpu"] = self.observation.gpu.model_dump(by_alias=True)
+        if self.signature.has_transform:
+            spec["transforms"][0]["options"] |= self._describe_program()
         originals = None
         if self._needs_originals(members):
             originals = write_originals(self.folder, definition, spec["members"], warnings)
@@ -114,6 +106,21 @@ class FolderWriter:
         verification = {"uri": f"file://./{SAMPLES}", "sha256": write_samples(self.folder / SAMPLES, samples)}
         manifest.write_text(format_manifest(self.name, spec | {"verification": verification}), "utf-8")
         return samples
+
+    def _describe_program(self) -> dict[str, Any]:
+        """Return the options of the transform that describe the code, and not its tensors."""
+        observation = self.observation
+        definition = observation.plain.definition
+        app = None if definition.project is None else definition.project.app
+        options = {
+            "varyingResults": list(map(list, definition.varying)),
+            "listRecords": observation.has_list_records,
+            "sideEffects": observation.plain.is_sealed,
+            "stateful": observation.is_stateful,
+            "gpu": observation.gpu and observation.gpu.model_dump(by_alias=True),
+            "app": app and app.model_dump(by_alias=True, exclude_defaults=True),
+        }
+        return {name: value for name, value in options.items() if value}
 
     def _needs_originals(self, members: Sequence[StoredMember]) -> bool:
         """Return whether some call may fit no member. Otherwise the file would only double the folder's size."""

@@ -36,7 +36,7 @@ GENERATED = (
     "verification.uri|sha256",
     "transforms.Functions.allowCode",
     "transforms.Functions.files.*.uri|sha256",
-    "transforms.Functions.options.batched|predict|sentRecords|varyingResults",
+    "transforms.Functions.options.app|batched|predict|sentRecords|varyingResults",
     *_in_tensors("datatype|shape|columns|columnTypes|positions|mediaTypes"),
 )
 """These follow from the arguments of `save`, so no setting can change them."""

@@ -1,0 +1,134 @@
+"""Reads the arguments that name a web app, and recognizes a web app or one of its views behind `predict`."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from pydantic import ValidationError
+
+from ensemble_runtime.config.transforms.functions import FORM_TYPE, JSON_TYPE, MULTIPART_TYPE, AppOptions
+from ensemble_runtime.functions.apps.interfaces import has_app_arguments
+from ensemble_runtime.functions.project.entry import list_apps
+from ensemblectl.data.files import read_bytes
+from ensemblectl.data.readers.opening import open_content
+from ensemblectl.data.sources import Source
+from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.packing.capture.credentials import has_sensitive_name
+from ensemblectl.saving.reading.records.data_files import DataFiles, read_data
+
+_VARIABLE = re.compile(r"\$\{?(\w+)")
+_CREDENTIAL_HEADERS = ("authorization", "cookie", "proxy-authorization")
+_REQUEST_ARGUMENTS = ("request", "req")
+
+
+def parse_headers(lines: Sequence[str]) -> dict[str, str]:
+    """Return headers that are written as for curl.
+
+    Raises:
+        SaveError: One has no colon.
+    """
+    headers = {}
+    for line in lines:
+        name, colon, value = line.partition(":")
+        if not colon:
+            raise SaveError("--header: expected NAME: VALUE, such as 'Content-Type: text/csv'")
+        headers[name] = value
+    return headers
+
+
+def read_app_options(path: str | None, headers: Mapping[str, str]) -> AppOptions:
+    """Return how records are posted.
+
+    Raises:
+        SaveError: The path is missing, or a header is invalid or holds a credential.
+    """
+    if not path:
+        raise SaveError("--app needs --path, the route to which your clients post, such as /predict")
+    values = {name.strip().lower(): value.strip() for name, value in headers.items()}
+    for name, value in values.items():
+        is_credential = name in _CREDENTIAL_HEADERS or has_sensitive_name(name.replace("-", "_"))
+        if is_credential and not _VARIABLE.search(value):
+            remedy = f"name an environment variable instead, in single quotes, as in '{name}: $APP_KEY'"
+            raise SaveError(f"--header: the folder would hold the value of {name}; {remedy}")
+    content_type = values.pop("content-type", JSON_TYPE)
+    if content_type.lower().startswith((FORM_TYPE, MULTIPART_TYPE)):
+        content_type = content_type.lower().partition(";")[0].strip()
+    target = re.sub(r"^https?://[^/]*", "", path.strip())
+    try:
+        return AppOptions(path=f"/{target.removeprefix('/')}", content_type=content_type, headers=values)
+    except ValidationError as error:
+        option = "--path" if error.errors()[0]["loc"][0] == "path" else "--header"
+        raise SaveError(f"{option}: it has a character that HTTP does not allow there, or is too long") from None
+
+
+def list_header_variables(options: AppOptions | None) -> list[str]:
+    """Return the environment variables that the headers name."""
+    return [] if options is None else _VARIABLE.findall(" ".join(options.headers.values()))
+
+
+def read_bodies(path: Path, options: AppOptions) -> DataFiles:
+    """Return the records of `data`. For a media type such as text/csv, each line is a body as it is.
+
+    Raises:
+        EnsembleError: The records cannot be read.
+    """
+    has_fields = options.posts_json or options.content_type in (FORM_TYPE, MULTIPART_TYPE)
+    if has_fields or path.is_dir():
+        return read_data(path, is_batched=False)
+    source = Source.from_bytes(read_bytes(path), str(path))
+    with source.open_stream() as stream:
+        lines = open_content(stream, source.name, None, is_streamed=True).lines
+        return DataFiles([path], [line.rstrip("\r\n") for line in lines if line.strip()])
+
+
+def suggest_app(function: Any, modules: Iterable[ModuleType]) -> str | None:
+    """Return the error for a `predict` that has failed because it is a web app or a view, or else None."""
+    for name, app in _list_named_apps(modules):
+        if app is function:
+            return _format_suggestion("a web app", name, "/predict")
+        paths = [path for path, view in _list_routes(app) if inspect.unwrap(view) is inspect.unwrap(function)]
+        if paths and not _takes_record(function):
+            return _format_suggestion("a view of a web app", name, paths[0])
+    if has_app_arguments(function):
+        return _format_suggestion("a web app", "MODULE:APP", "/predict")
+    if _takes_request(function):  # a view of Django, whose app is in another module
+        return _format_suggestion("a view of a web app", "MODULE:APP", "/predict")
+    return None
+
+
+def _format_suggestion(kind: str, app: str, path: str) -> str:
+    command = f"ensemblectl save FOLDER --app {app} --path {path} --data BODIES.jsonl"
+    return f"predict: got {kind}, expected a function of one record; save the whole app with `{command}`"
+
+
+def _list_named_apps(modules: Iterable[ModuleType]) -> Iterator[tuple[str, Any]]:
+    for module in modules:
+        for name, app in list_apps(module).items():
+            yield f"{module.__name__}:{name}", app
+
+
+def _list_routes(app: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the paths and the views of Flask, and of Starlette and FastAPI."""
+    if hasattr(app, "url_map") and hasattr(app, "view_functions"):
+        for rule in app.url_map.iter_rules():
+            yield rule.rule, app.view_functions.get(rule.endpoint)
+    for route in getattr(app, "routes", None) or ():
+        yield getattr(route, "path", "/predict"), getattr(route, "endpoint", None)
+
+
+def _takes_record(function: Any) -> bool:
+    """A handler of FastAPI may take one pydantic model, and its own error then says more."""
+    parameters = list(inspect.signature(function).parameters.values())
+    return len(parameters) == 1 and hasattr(parameters[0].annotation, "model_validate")
+
+
+def _takes_request(function: Any) -> bool:
+    if not inspect.isfunction(function):
+        return False
+    reads_http = not {"body", "POST", "GET", "method"}.isdisjoint(inspect.unwrap(function).__code__.co_names)
+    return reads_http and next(iter(inspect.signature(function).parameters), None) in _REQUEST_ARGUMENTS
