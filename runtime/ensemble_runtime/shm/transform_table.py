@@ -86,6 +86,8 @@ class TransformTable:
         self.held_tasks = allocator.words(count)
         self.task_records = allocator.words(count)
         """The most such tasks that the worker should hold, and the most records in one; see `Pace`."""
+        self.task_nanoseconds = allocator.words(count)
+        """The recent time of such a task."""
         self.started_task = allocator.words(count)
         """The number of the latest such task that it has begun."""
         self.load_errors = [SharedText(allocator.bytes(_ERROR_BYTES)) for _ in range(count)]

@@ -224,7 +224,33 @@ def test_request_gets_the_last_worker_only_after_a_result_and_while_it_is_alone(
     assert sorted(task.job.lease.rows for worker in gateway.workers for task in worker.tasks.values()) == [1, 8]
 
 
-@pytest.mark.parametrize(("seconds", "held_tasks", "task_records"), [(1e-4, 20, 100), (5e-3, 2, 2), (0.1, 1, 1)])
+@pytest.mark.parametrize(
+    ("requests", "result_bytes", "events"),
+    [(20, 1, ["pause", "resume", "abort"]), (6, 1, ["abort", "abort"]), (20, 2**15, ["abort", "abort"])],
+)
+def test_only_small_replies_of_a_worker_with_a_backlog_are_read_later(requests, result_bytes, events):
+    gateway = Gateway(build_config(predict=True), shares_calls=False, held_tasks=10)
+    gateway.table.task_nanoseconds[0] = 4_000_000
+    worker = gateway.workers[0]
+    seen = []
+    worker.connection_made(
+        SimpleNamespace(
+            pause_reading=partial(seen.append, "pause"),
+            resume_reading=partial(seen.append, "resume"),
+            abort=partial(seen.append, "abort"),
+            is_closing=bool,
+        )
+    )
+    gateway.submit(requests)
+    worker.reply(Answered(next(iter(worker.tasks)), [result_bytes * b"1"], None, ()))
+    gateway.take_messages()
+    worker.abort()  # that would lose the unread results of a worker that has crashed
+    gateway.take_messages(0.02)
+    worker.abort()
+    assert seen == events
+
+
+@pytest.mark.parametrize(("seconds", "held_tasks", "task_records"), [(1e-4, 64, 100), (5e-3, 9, 2), (0.1, 1, 1)])
 def test_worker_holds_less_of_a_slower_function(seconds, held_tasks, task_records):
     pace = Pace(shares_calls=False, is_vectorized=False, can_queue=True)
     pace.record(seconds, tasks=1, records=1)

@@ -54,6 +54,9 @@ _WATCH_SECONDS = 0.01
 _STALL_SECONDS = 0.1
 """The tasks behind one that runs this long go to other workers."""
 _HANG_GRACE_SECONDS = 0.25
+_MIN_PAUSE_SECONDS = 2 * TIMER_RESOLUTION_SECONDS
+_MAX_PAUSE_SECONDS = 0.02
+_MIN_PAUSED_TASKS = 4
 _MAX_SHARING_BYTES = 2**16
 _MAX_COLLECTED_REQUESTS = 64
 _REQUEST_SHARE = 3 / 4
@@ -134,6 +137,22 @@ class RecordScheduler(TaskScheduler):
         return task.job.lease not in self.jobs
 
     # -- starting tasks ------------------------------------------------------------------------------------------------
+
+    def _step(self) -> None:
+        super()._step()
+        for worker in self._workers:
+            if len(worker.tasks) >= _MIN_PAUSED_TASKS and not self._table.shares_calls[worker.worker]:
+                self._coalesce_replies(worker)
+
+    def _coalesce_replies(self, worker: WorkerConnection) -> None:
+        """Read the replies of a worker with a backlog only when about half of its tasks have ended.
+
+        To wake for each would take a core from a worker, and refill the CPU's caches twice.
+        """
+        backlog_seconds = len(worker.tasks) * self._table.task_nanoseconds[worker.worker] / 1e9
+        seconds = min(backlog_seconds / 2, _MAX_PAUSE_SECONDS)
+        if seconds >= _MIN_PAUSE_SECONDS and worker.try_pausing():
+            self._loop.call_later(seconds, worker.resume)
 
     def _start_queued_tasks(self) -> None:
         self._cancel_collection_timer()

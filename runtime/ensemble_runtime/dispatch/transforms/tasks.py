@@ -23,6 +23,8 @@ BULK_ROWS = 16
 """An item with more rows is a bulk item, which gives way to small ones."""
 _LARGE_INPUT_BYTES = 2**21
 """An item with more bytes probably takes long to decode."""
+_MAX_UNREAD_BYTES = 2**16
+"""A worker can write this much to its socket without blocking."""
 
 
 @dataclass(slots=True, eq=False)
@@ -265,6 +267,9 @@ class WorkerConnection(asyncio.Protocol):
         self._on_lost = on_lost
         self._decoder = FrameDecoder()
         self._outbox: list[Command] = []
+        self._reply_bytes = 0
+        """The mean size of the latest replies, or 0 if none has arrived since the last pause."""
+        self._is_paused = False
 
     @property
     def is_preprocessing(self) -> bool:
@@ -286,7 +291,9 @@ class WorkerConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """See `asyncio.Protocol`."""
-        for reply in self._decoder.feed(data):
+        replies = self._decoder.feed(data)
+        self._reply_bytes = len(data) // len(replies) if replies else 0
+        for reply in replies:
             self._on_reply(self, cast(Reply, reply))
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -295,8 +302,24 @@ class WorkerConnection(asyncio.Protocol):
         self._on_lost(self)
 
     def abort(self) -> None:
-        """Close the connection of a process that has exited."""
-        self._transport.abort()
+        """Close the connection of a process that has exited, unless its last replies may be unread."""
+        if not self._is_paused:
+            self._transport.abort()
+
+    def try_pausing(self) -> bool:
+        """Leave further replies in the socket until `resume`, if the latest ones show that they will fit."""
+        if not 0 < self._reply_bytes * len(self.tasks) <= _MAX_UNREAD_BYTES:
+            return False
+        self._reply_bytes = 0
+        self._is_paused = True
+        self._transport.pause_reading()
+        return True
+
+    def resume(self) -> None:
+        """Read replies again."""
+        self._is_paused = False
+        if not self._transport.is_closing():
+            self._transport.resume_reading()
 
     def send(self, command: Command) -> None:
         """Add a command to the next `flush`."""

@@ -7,8 +7,8 @@ task that waits in one worker cannot start in another.
 from __future__ import annotations
 
 _MAX_TASKS = 64
-_QUEUE_SECONDS = 0.002
-"""The work that a worker holds if each task runs alone, so that it never waits for the gateway."""
+_QUEUE_SECONDS = 0.04
+"""The work that a worker holds if each task runs alone. The gateway collects the results of half of it at once."""
 _LONG_TASK_SECONDS = 0.02
 """Beside such a task, the wait for the next one is negligible."""
 _SHARED_SECONDS = 0.05
@@ -34,6 +34,11 @@ class Pace:
         self._can_queue = can_queue
         self._task_seconds: float | None = None
         self._record_seconds: float | None = None
+
+    @property
+    def task_seconds(self) -> float:
+        """The recent time of a task, or 0 if none has run."""
+        return self._task_seconds or 0.0
 
     def record(self, seconds: float, tasks: int, records: int) -> None:
         """Update the limits after some tasks have run."""

@@ -149,6 +149,7 @@ class RecordRunner:
     def _publish_pace(self) -> None:
         self._table.held_tasks[self._worker] = self._pace.held_tasks
         self._table.task_records[self._worker] = self._pace.task_records
+        self._table.task_nanoseconds[self._worker] = round(1e9 * self._pace.task_seconds)
 
     def _run_together(self, tasks: Sequence[RecordTask]) -> int:
         """Run some tasks with equal settings, reply to each, and return the number of their records."""
