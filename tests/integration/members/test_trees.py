@@ -99,6 +99,25 @@ def test_predictions_equal_the_librarys(library, classes, options, engines, tmp_
     check_model(model, save(model, tmp_path), make_table(300, seed=1), engines)
 
 
+@pytest.mark.parametrize(
+    ("classes", "options", "engines"),
+    [
+        (2, {}, ENGINES),
+        (3, {}, ENGINES),
+        (3, {"loss_function": "MultiClassOneVsAll"}, ENGINES),
+        (0, {"nan_mode": "Max"}, ENGINES),
+        (0, {"loss_function": "Poisson"}, ENGINES),
+        (0, {"loss_function": "RMSEWithUncertainty"}, ()),
+        (0, {"grow_policy": "Depthwise"}, ()),
+    ],
+)
+def test_catboost_without_categories_has_engines(classes, options, engines, tmp_path):
+    model = train("CatBoost", NUMERIC, classes, **options)
+    scale, bias = model.get_scale_and_bias()
+    model.set_scale_and_bias(scale / 2, bias)
+    check_model(model, save(model, tmp_path), make_table(300, seed=1, categories=False), engines)
+
+
 def linear(final: Any) -> Any:
     encoder = pipeline.make_pipeline(impute.SimpleImputer(strategy="most_frequent"), preprocessing.OneHotEncoder())
     columns = compose.make_column_transformer((encoder, ["city"]), remainder=impute.SimpleImputer())

@@ -27,6 +27,8 @@ def can_expose_booster(head: Any, step: Any, booster: Estimator) -> bool:
     """Return whether the matrix that a pipeline's last step reads can be built without its library."""
     if booster.read_forest is None or len(booster.features) > MAX_DENSE_FEATURES:
         return False
+    if is_from_library(step, "catboost"):  # it matches the columns of a DataFrame by their names
+        return False
     has_unnamed_categories = any(x.use is FeatureUse.CODE and not x.categories for x in booster.features)
     if has_unnamed_categories or has_unplaced_categories(booster):
         return False

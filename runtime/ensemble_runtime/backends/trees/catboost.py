@@ -1,13 +1,15 @@
-"""CatBoost models in the `.cbm` format. They keep CatBoost's own evaluator, which is already vectorized."""
+"""CatBoost models in the `.cbm` format. One with categories or texts always keeps CatBoost's own evaluator."""
 
 from __future__ import annotations
 
 import json
 import mmap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import chain, compress
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import Any
 
 import numpy as np
@@ -16,7 +18,7 @@ from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees.backend import TabularBackend, classify_objective, parse_levels
 from ensemble_runtime.backends.trees.catboost_file import check_ctr_tables, check_tree_indices
 from ensemble_runtime.backends.trees.features import Feature
-from ensemble_runtime.backends.trees.model import Estimator
+from ensemble_runtime.backends.trees.model import Estimator, Forest, Transform, Tree, identity, sigmoid, softmax
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tables.parsing import NULL_WORDS
@@ -30,6 +32,8 @@ _PREDICTION_TYPES = {
     _UNCERTAINTY: _UNCERTAINTY,
 }
 """The results of `CatBoostClassifier.predict_proba` and `CatBoostRegressor.predict`, unless they are raw scores."""
+_LINKS: dict[str, Transform] = {"RawFormulaVal": identity, "Exponent": np.exp, "Probability": sigmoid}
+"""By prediction type. The probabilities of `MultiClass` are a softmax."""
 _BOOLEAN_SPELLINGS = (("True", "False"), ("true", "false"), ("TRUE", "FALSE"), ("1", "0"))
 """How a Boolean may have reached CatBoost. It converts a `bool` to the last pair."""
 _NULL_SPELLINGS = ("", "nan")
@@ -37,6 +41,8 @@ _NULL_SPELLINGS = ("", "nan")
 _INTEGERS = tuple(map(str, range(6)))
 _INTEGRAL_FLOATS = tuple(f"{text}.0" for text in _INTEGERS)
 """What `astype(str)` makes of integers with a missing value."""
+_MAX_LEAVES = 2**17
+"""An engine stores a split for each leaf, where CatBoost stores one for each level."""
 _UNSEEN = "a category that no model has seen"
 
 
@@ -79,7 +85,7 @@ def wrap_model(model: Any, threads: int) -> Estimator:
 
     operator = classify_objective(is_classifier=loss in _ONE_LABEL, has_independent_labels=loss in _INDEPENDENT_LABELS)
     is_raw = not loss or loss.startswith("Python")  # a sum of models, or a custom loss
-    return Estimator(
+    estimator = Estimator(
         _read_features(model),
         predict,
         None if loss == _UNCERTAINTY else LastOperator.LINEAR if is_raw else operator,
@@ -90,6 +96,53 @@ def wrap_model(model: Any, threads: int) -> Estimator:
         transform_key="CatBoost",
         threshold=read_threshold(model) if loss in _ONE_LABEL else None,
         output_name="mean_variance" if loss == _UNCERTAINTY else "",
+    )
+    link = softmax if loss == "MultiClass" else _LINKS.get(kind)
+    if categorical or texts or link is None or not _has_small_symmetric_trees(model):
+        return estimator
+    # For a few rows, building the pool and starting the evaluator take far longer than the trees.
+    return replace(
+        estimator,
+        predict=lambda matrix: predict(build_pool(matrix)),
+        transform=partial(np.asarray, dtype=np.float32),
+        transform_key="CatBoost's numbers",
+        read_forest=partial(_read_forest, model, link),
+    )
+
+
+def _has_small_symmetric_trees(model: Any) -> bool:
+    return bool(model._object._is_oblivious()) and 0 < model.get_tree_leaf_counts().sum() <= _MAX_LEAVES
+
+
+def _read_forest(model: Any, link: Transform) -> Forest:
+    with NamedTemporaryFile() as file:
+        model.save_model(file.name, format="json")
+        stored = json.load(file)
+    scale, biases = stored["scale_and_bias"]
+    features = {feature["feature_index"]: feature for feature in stored["features_info"]["float_features"]}
+    trees = [_expand_tree(tree, features, scale) for tree in stored["oblivious_trees"]]
+    return Forest(trees, np.zeros(trees[0].value.shape[1]) + (biases or 0), link)
+
+
+def _expand_tree(stored: Mapping[str, Any], features: Mapping[int, Any], scale: float) -> Tree:
+    """Return a symmetric tree in breadth-first order. Its first split is the lowest bit of a leaf's number."""
+    splits = (stored["splits"] or [])[::-1]
+    used = [features[split["float_feature_index"]] for split in splits]
+    leaves = 2 ** len(splits)
+
+    def spread(by_level: Sequence[Any], dtype: type) -> Array:
+        """Repeat the value of each level for its nodes, and give the leaves a zero."""
+        return np.array([*by_level, 0], dtype).repeat(2 ** np.arange(len(splits) + 1))
+
+    left = np.concatenate((2 * np.arange(leaves - 1) + 1, np.full(leaves, -1)))
+    values = scale * np.reshape(stored["leaf_values"], (leaves, -1))
+    return Tree(
+        left=left,
+        right=np.where(left < 0, -1, left + 1),
+        feature=spread([feature["flat_feature_index"] for feature in used], np.intp),
+        threshold=spread([split["border"] for split in splits], np.float32).astype(np.float64),
+        missing_left=spread([feature["nan_value_treatment"] != "AsTrue" for feature in used], bool),
+        value=np.vstack((np.zeros_like(values[1:]), values)),
     )
 
 

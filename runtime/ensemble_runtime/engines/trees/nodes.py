@@ -65,7 +65,7 @@ class Nodes:
         self.missing_left, self.value, exact = join("missing_left"), join("value"), join("threshold")
         with np.errstate(over="ignore"):
             rounded = exact.astype(dtype)
-        self.threshold = np.where(rounded > exact, np.nextafter(rounded, dtype.type(-np.inf)), rounded)
+            self.threshold = np.where(rounded > exact, np.nextafter(rounded, dtype.type(-np.inf)), rounded)
         self.tables: dict[int, Array] = {}
         """For each categorical feature, whether a code goes left in each of its splits, as (splits, codes).
 
