@@ -6,12 +6,14 @@ import statistics
 import threading
 
 import numpy as np
+import onnx
 import onnxruntime
 import pytest
 import torch
 from torch import nn
 
 import ensemblectl
+from ensemble_runtime.backends.onnx.graph import get_attribute
 from ensemble_runtime.config.formats import source_info
 from ensemble_runtime.devices.placement import apply_placement
 from ensemblectl.authoring.torch_export import TorchExport
@@ -81,6 +83,34 @@ def test_eager_member_may_use_gpus_and_reports_the_first_reason(tmp_path, only_t
     spec = read_manifest(report.manifest).ensemble.spec
     assert spec.gpu_frameworks == {"torch"}
     assert source_info(spec.members[0].model).image == "full"
+
+
+class SignalNetwork(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.stem = nn.Sequential(nn.Conv1d(1, 4, 3, stride=2, padding=2), nn.ReLU(), nn.MaxPool1d(2, padding=1))
+        self.block = nn.Sequential(nn.BatchNorm1d(4), nn.Conv1d(4, 4, 2, padding="same", dilation=3, groups=2))
+        self.offsets = nn.Parameter(torch.rand(4, 1))
+
+    def forward(self, signals):
+        features = self.stem(signals)
+        return (features + self.block(features) + self.offsets).softmax(dim=1).mean(dim=2)
+
+
+@pytest.mark.filterwarnings("ignore:Using padding='same'")
+def test_1d_convolutions_are_stored_as_2d_ones(tmp_path):
+    network = SignalNetwork().eval()
+    signals = np.random.default_rng(0).normal(size=(3, 1, 20)).astype(np.float32)
+    members = {"m": (network, lambda record: record["x"][None])}
+    records = [{"x": signal} for signal in signals]
+    report = ensemblectl.save(tmp_path / "saved", members, lambda y, _: y["m"][0], data=records, verify=False)
+
+    path = report.manifest.parent / "members/m.onnx"
+    convolutions = [node for node in onnx.load(path).graph.node if node.op_type == "Conv"]
+    assert [get_attribute(node, "strides") for node in convolutions] == [[1, 2], [1, 1]]
+    session = onnxruntime.InferenceSession(path)
+    (output,) = session.run(None, {session.get_inputs()[0].name: 2 * signals})
+    np.testing.assert_allclose(output, network(torch.tensor(2 * signals)).detach().numpy(), atol=1e-6)
 
 
 def test_reason_within_a_library_names_the_users_line_too(tmp_path, only_tracer):

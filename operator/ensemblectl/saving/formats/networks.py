@@ -23,6 +23,7 @@ from ensemblectl.authoring.torch_export import FrozenLine, TorchExport, record_f
 from ensemblectl.messages import note, show_notes
 from ensemblectl.saving.formats import folds
 from ensemblectl.saving.formats.causes import add_user_line
+from ensemblectl.saving.formats.convolutions import convert_1d_convolutions
 from ensemblectl.saving.formats.guards import add_guard_examples
 from ensemblectl.saving.formats.input_checks import add_input_checks
 from ensemblectl.saving.formats.loops import has_fixed_lengths
@@ -203,6 +204,7 @@ def _export_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> Stored
 
 def _describe_onnx_file(task: Task, path: Path) -> StoredMember:
     index_ranges = add_input_checks(path, [example.inputs for example in task.examples])
+    convert_1d_convolutions(path)
     taken = check_onnx_file(task, path, {spec.name: spec.name for spec in task.inputs})
     return StoredMember(path, {"format": ModelFormat.ONNX}, inputs=taken, index_ranges=index_ranges)
 
