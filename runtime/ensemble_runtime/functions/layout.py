@@ -251,6 +251,8 @@ class ModelIdentity(_Stored):
     module: str
     class_name: str
     fingerprint: str
+    is_weight_set: bool = Field(False, exclude_if=not_)
+    """Whether the code loads these weights, among others, into a network that it keeps."""
 
 
 class PredictLayout(_Stored):

@@ -190,7 +190,7 @@ def _compare_copy(build: BuildRequest, finder: ModelFinder, progress: Progress) 
         if has_new_model or row < _MIN_PLANNED_RECORDS or seconds < _PLANNING_SECONDS:
             rows.append(row)
         reference = _compare_result(reference, row, result, finder, arguments.sample.positions[row])
-    return _CopyRun(reference, rows, finder.list_models(build.survey.entry.module))
+    return _CopyRun(reference, rows, finder.split_weight_sets(finder.list_models(build.survey.entry.module)))
 
 
 def _list_obstacles(models: Mapping[str, FoundModel], build: BuildRequest) -> dict[str, str]:

@@ -7,7 +7,8 @@ copy or a pickle of the model has nothing of the handler.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -75,6 +76,16 @@ def route_method(model: Any, name: str, handler: Handler) -> Callable[[], object
         attributes[name] = _BoundRoute(own, handler)
         return partial(attributes.update, {name: own})
     return _route_in_class(model, name, handler)
+
+
+def route_methods(model: Any, handlers: Mapping[str, Handler]) -> ExitStack:
+    """Route each method that can be replaced. Closing the result restores them."""
+    undoing = ExitStack()
+    for name, handler in handlers.items():
+        undo = route_method(model, name, handler)
+        if undo is not None:
+            undoing.callback(undo)
+    return undoing
 
 
 def _route_in_class(model: Any, name: str, handler: Handler) -> Callable[[], object] | None:

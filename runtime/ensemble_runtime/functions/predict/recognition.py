@@ -18,8 +18,9 @@ from typing import Any
 
 from ensemble_runtime.devices.estimator_threads import limit_estimator_threads
 from ensemble_runtime.functions.layout import ModelIdentity
-from ensemble_runtime.functions.predict.methods import Handler, Method, watch_method
+from ensemble_runtime.functions.predict.methods import Handler, Method, route_methods, watch_method
 from ensemble_runtime.functions.predict.router import Router
+from ensemble_runtime.functions.predict.weight_sets import WeightSets
 from ensemble_runtime.functions.project.fingerprints import compute_fingerprint
 
 
@@ -40,6 +41,7 @@ class Recognizer:
         """`identities` and the planned `methods` are by the models' names. `root` is that of the private copy."""
         self._pending = dict(identities)
         """The models whose classes have not been imported yet."""
+        self._weight_sets = {name for name, identity in identities.items() if identity.is_weight_set}
         self._methods = methods
         self._root = root
         self._router = router
@@ -89,12 +91,20 @@ class Recognizer:
         key = id(model)
         self._inspected[key] = weakref.ref(model, lambda _: self._inspected.pop(key, None))
 
+    def _identify(self, model: Any) -> str | None:
+        return self._names[type(model)].get(compute_fingerprint(model, self._root) or "")
+
     def _try_attach(self, model: Any) -> bool:
-        name = self._names[type(model)].get(compute_fingerprint(model, self._root) or "")
+        name = self._identify(model)
         if name is None:
             return False
         if name in self._attached:
             self._attached.pop(name).close()
         limit_estimator_threads(model, 1)
-        self._attached[name] = self._router.attach(name, model)
+        if name in self._weight_sets:
+            sets = WeightSets(model, self._identify, self._router)
+            handlers = {method: partial(sets.call_model, method) for method in self._methods[name]}
+            self._attached[name] = route_methods(model, handlers)
+        else:
+            self._attached[name] = self._router.attach(name, model)
         return True

@@ -13,7 +13,7 @@ from typing import Any
 
 from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.transforms.base import format_member_output
-from ensemble_runtime.functions.predict.methods import Method, route_method
+from ensemble_runtime.functions.predict.methods import Handler, Method, route_methods
 from ensemble_runtime.functions.predict.routes import Route
 from ensemble_runtime.functions.predict.state import ModelState
 from ensemble_runtime.functions.structures import flatten_output, to_array
@@ -78,15 +78,12 @@ class Router:
 
     def attach(self, name: str, model: Any, state: ModelState | None = None) -> ExitStack:
         """Like `install`, for one object that is a model as it is now, or as it was for `state`."""
-        state = state or ModelState(model)
-        undoing = ExitStack()
-        for route in self._routes:
-            if route.call.model != name:
-                continue
-            undo = route_method(model, route.call.method, partial(self._call_model, route, state))
-            if undo is not None:
-                undoing.callback(undo)
-        return undoing
+        return route_methods(model, self.create_handlers(name, state or ModelState(model)))
+
+    def create_handlers(self, name: str, state: ModelState) -> dict[str, Handler]:
+        """Return the handler of each method of a model that has a member."""
+        routes = [route for route in self._routes if route.call.model == name]
+        return {route.call.method: partial(self._call_model, route, state) for route in routes}
 
     @contextmanager
     def activate(self, record: RecordCalls) -> Iterator[None]:

@@ -12,7 +12,7 @@ import gc
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from copy import copy
-from functools import cache
+from functools import cache, partial
 from itertools import chain, filterfalse
 from operator import attrgetter, getitem, is_
 from types import FunctionType
@@ -38,10 +38,10 @@ _is_training = attrgetter(_TRAINING)
 class ModelState:
     """A snapshot of a model as it is now, but in eval mode, in which members are built."""
 
-    def __init__(self, model: Any, *, patches_torch: bool = True) -> None:
-        """See `Weights` for `patches_torch`. `save` leaves torch alone, because it runs in the user's process."""
+    def __init__(self, model: Any, *, patches_torch: bool = True, is_reloaded: bool = False) -> None:
+        """See `Weights` for the options. `save` leaves torch alone, because it runs in the user's process."""
         self._model = model
-        self._patches_torch = patches_torch
+        self._copy_weights = partial(Weights, patches_torch=patches_torch, is_reloaded=is_reloaded)
         self._has_run = False
         self._take_snapshot()
 
@@ -62,7 +62,7 @@ class ModelState:
         self._table_parts = self._read_table_parts()
         self._modes = _list_modules_with_mode(reachable)
         """The modules that must be in eval mode. The flag of any other has no effect."""
-        self._weights = Weights(reachable.arrays, _list_weights(reachable), patches_torch=self._patches_torch)
+        self._weights = self._copy_weights(reachable.arrays, _list_weights(reachable))
 
     @property
     def compared_bytes(self) -> int:

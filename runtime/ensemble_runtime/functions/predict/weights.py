@@ -33,8 +33,20 @@ _get_address = methodcaller("data_ptr")
 class Weights:
     """A snapshot of some arrays and tensors."""
 
-    def __init__(self, arrays: Sequence[np.ndarray[Any, Any]], tensors: Sequence[Any], *, patches_torch: bool) -> None:
-        """Without `patches_torch`, a new alias of a large tensor shows only if it writes to the first bytes."""
+    def __init__(
+        self,
+        arrays: Sequence[np.ndarray[Any, Any]],
+        tensors: Sequence[Any],
+        *,
+        patches_torch: bool,
+        is_reloaded: bool = False,
+    ) -> None:
+        """Take the snapshot.
+
+        Args:
+            patches_torch: Without it, a new alias of a large tensor shows only if it writes to the first bytes.
+            is_reloaded: The code writes the same values again, so all bytes are compared, and no versions.
+        """
         self._arrays = arrays
         """Like `_storages`, they keep the addresses of the views valid, and unique."""
         views = [_view_array(values) for values in arrays if values.size]
@@ -43,8 +55,11 @@ class Weights:
             self._versioned = [tensor for tensor in tensors if not tensor.is_inference()]
             self._dense = list(filter(_is_dense, tensors))
             self._storages = [tensor.untyped_storage() for tensor in self._dense]
+            compared, self._watched = _divide_tensors(self._dense, compares_all=is_reloaded)
+            if is_reloaded:
+                compared_ids = set(map(id, compared))
+                self._versioned = [tensor for tensor in self._versioned if id(tensor) not in compared_ids]
             self._versions = self._read_versions()
-            compared, self._watched = _divide_tensors(self._dense)
             views += map(_view_tensor, compared)
             views += [storage.view_bytes(_FIRST_BYTES) for storage in self._watched]
         if patches_torch and self._watched:
@@ -83,7 +98,7 @@ class Weights:
         return sys.modules["torch"]._C.DisableTorchFunction() if self._has_tensors else nullcontext()
 
 
-def _divide_tensors(tensors: Sequence[Any]) -> tuple[list[Any], list[WatchedStorage]]:
+def _divide_tensors(tensors: Sequence[Any], *, compares_all: bool) -> tuple[list[Any], list[WatchedStorage]]:
     """Return the tensors that must be compared, and the storages of all others."""
     by_storage: dict[int, list[Any]] = {}
     for tensor in tensors:
@@ -94,7 +109,8 @@ def _divide_tensors(tensors: Sequence[Any]) -> tuple[list[Any], list[WatchedStor
     for sharing in by_storage.values():
         first = sharing[0]
         is_small = first.untyped_storage().nbytes() <= _SMALL_TENSOR_BYTES
-        if is_small or first.is_inference() or is_borrowed(first):  # an inference tensor has no version
+        lacks_version = first.is_inference()
+        if compares_all or is_small or lacks_version or is_borrowed(first):
             compared += sharing
         else:
             watched.append(WatchedStorage(sharing))

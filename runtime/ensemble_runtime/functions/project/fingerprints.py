@@ -19,6 +19,8 @@ import numpy as np
 
 _SCALARS = (bool, int, float, str, type(None))
 _DEVICE = re.compile(r"cpu|mps|cuda(:\d+)?")
+_SEARCH_TREE_MODULES = ("sklearn.neighbors._ball_tree", "sklearn.neighbors._kd_tree")
+"""The pickle of such a tree has counters that each query changes."""
 _UNSETTLED_ATTRIBUTES = ("training", "_is_full_backward_hook")
 """`ModelState` checks the mode before each call."""
 
@@ -49,6 +51,8 @@ class _CanonicalPickler(pickle.Pickler):
             return sorted(map(repr, value))
         if kind is np.ndarray and value.dtype.names:  # the nodes of a tree have padding that is not initialized
             return [np.ascontiguousarray(value[name]) for name in value.dtype.names]
+        if kind.__module__ in _SEARCH_TREE_MODULES and hasattr(value, "get_arrays"):
+            return list(value.get_arrays())
         names_copy = issubclass(kind, str | PurePath) and self._root in str(value)
         return [str(value).replace(self._root, "")] if names_copy else None
 

@@ -80,6 +80,40 @@ def test_cropping_network_and_inner_networks_are_called_on_their_members(tmp_pat
             assert sum_metric(url, "ensemble_cell_rows_total", member=member) > 0
 
 
+def test_each_set_of_weights_that_a_network_loads_has_a_member(tmp_path):
+    project = Project(tmp_path / "project")
+    infer = """
+        import torch
+        from networks import make_fold
+
+        torch.manual_seed(0)
+        network = make_fold()
+        states = [make_fold().state_dict() for _ in range(2)]
+
+        @torch.no_grad()
+        def predict(record):
+            scores = []
+            for state in states:
+                network.load_state_dict(state)
+                if record["x"] > 100:
+                    network[2].bias += 1
+                scores.append(network(torch.tensor([[record["x"]]])).item())
+            return scores
+        """
+    project.write({"networks.py": NETWORKS, "infer.py": infer})
+    records = [{"x": row + 0.5} for row in range(4)]
+    project.write_records("records.jsonl", records)
+    assert "(members: 2 ONNX)" in project.save(tmp_path / "saved", "--no-verify")
+
+    records.append({"x": 101.0})
+    with serve(tmp_path / "saved" / "ensemble.yaml") as (url, _):
+        predict_concurrently(url, records)
+        wait_for_engines(url)
+        assert predict_concurrently(url, records) == allow_rounding(project.predict(records))
+        for member in ("network-weights0", "network-weights1"):
+            assert sum_metric(url, "ensemble_cell_rows_total", member=member) > 0
+
+
 @pytest.mark.slow
 def test_inner_networks_are_found_although_no_record_may_run_again(tmp_path):
     project = Project(tmp_path / "project")

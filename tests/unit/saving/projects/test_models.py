@@ -15,12 +15,14 @@ import numpy as np
 import pytest
 import torch
 from sklearn.ensemble import RandomForestRegressor
+from sklearn.neighbors import KNeighborsRegressor
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer
 
 from ensemble_runtime.functions.layout import ModelIdentity
 from ensemble_runtime.functions.predict import recognition
 from ensemble_runtime.functions.predict.methods import route_method
+from ensemble_runtime.functions.predict.weight_sets import WeightSets
 from ensemble_runtime.functions.project.fingerprints import compute_fingerprint
 from ensemblectl.saving.errors import UnconvertedError
 from ensemblectl.saving.formats.stored import UnsuitableError
@@ -52,6 +54,14 @@ def test_fingerprint_follows_weights_and_settings_but_not_the_process():
     changed[1].negative_slope = 0.5
     assert compute_fingerprint(network, "/copy") == compute_fingerprint(moved, "/other")
     assert compute_fingerprint(network, "/copy") != compute_fingerprint(changed, "/copy")
+
+
+@pytest.mark.parametrize("algorithm", ["kd_tree", "ball_tree"])
+def test_query_does_not_change_the_fingerprint_of_a_search_tree(algorithm):
+    model, other = (KNeighborsRegressor(1, algorithm=algorithm).fit(size * np.eye(4), range(4)) for size in (1, 2))
+    fingerprint = compute_fingerprint(model, "/copy")
+    model.predict(np.eye(4))
+    assert compute_fingerprint(model, "/copy") == fingerprint != compute_fingerprint(other, "/copy")
 
 
 def test_only_an_equal_instance_is_routed_and_an_unloaded_one_is_freed(monkeypatch):
@@ -95,6 +105,42 @@ def test_outermost_models_are_found_and_a_reused_one_gets_no_member(tmp_path):
             reused(torch.ones(1, 2))
     obstacles = {name: model.obstacle for name, model in finder.list_models("infer").items()}
     assert obstacles == {"forest": None, "network": None, "reused": "the function changes its weights or its settings"}
+
+
+def test_only_weights_that_are_loaded_repeatedly_become_models(tmp_path):
+    network = make_network()
+    finder = ModelFinder(tmp_path)
+    with finder.observe():
+        for seed in (1, 2, 1, 2, 1, 3):
+            network.load_state_dict(make_network(seed).state_dict())
+            network(torch.ones(1, 2))
+    models = finder.split_weight_sets(finder.list_models("infer"))
+
+    assert list(models) == ["network.weights0", "network.weights1"]
+    for found, seed in zip(models.values(), (2, 1), strict=True):
+        assert torch.equal(found.model[0].weight, make_network(seed)[0].weight)
+
+
+def test_reloaded_weights_are_hashed_once_and_a_single_other_value_is_noticed():
+    folds = {name: make_network(seed, width=4096) for seed, name in enumerate("ab")}
+    names = {compute_fingerprint(fold, "/copy"): name for name, fold in folds.items()}
+    hashed = []
+
+    def identify(model):
+        hashed.append(names.get(compute_fingerprint(model, "/copy")))
+        return hashed[-1]
+
+    network = make_network(width=4096).eval()
+    router = SimpleNamespace(create_handlers=lambda name, _: {"forward": lambda *_: name})
+    sets = WeightSets(network, identify, router)
+    for name in "ababba":
+        network.load_state_dict(folds[name].state_dict())
+        assert sets.call_model("forward", lambda: "own", (), {}) == name
+    assert hashed == ["a", "b"]
+
+    network[0].weight.data[-1, -1] += 1
+    assert {sets.call_model("forward", lambda: "own", (), {}) for _ in range(100)} == {"own"}
+    assert len(hashed) < 100
 
 
 def double(rows):

@@ -6,7 +6,7 @@ import inspect
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +22,7 @@ from ensemble_runtime.functions.project.loading import list_project_modules
 from ensemble_runtime.functions.torch_tracing import is_torch_tracing
 from ensemblectl.saving.packing.user_code import is_user_module, is_user_source
 from ensemblectl.saving.project.models.naming import name_models
+from ensemblectl.saving.project.models.weight_sets import WeightSetFinder
 
 _TORCH_FUNCTIONS = ("_wrapped_call_impl", "forward")
 _TABULAR_METHODS = ("predict", "predict_proba", "decision_function")
@@ -59,6 +60,8 @@ class ModelFinder:
         self._seen: dict[int, weakref.ref[Any]] = {}
         self._inner_modules: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         """By their `id`, the torch modules that have run as a part of a model."""
+        self._weight_sets: dict[int, WeightSetFinder] = {}
+        """By the `id` of each torch module that is a model."""
         self._opened: set[int] = set()
         self._running: dict[int, type] = {}
         """By thread, the class of the model that it is calling."""
@@ -94,6 +97,19 @@ class ModelFinder:
         modules = sorted(list_project_modules(self.root), key=lambda module: module.__name__ != entry_module)
         names = name_models([(model.model, model.variable) for model in found], modules)
         return dict(sorted(zip(names, found, strict=True), key=lambda pair: pair[0]))
+
+    def split_weight_sets(self, models: Mapping[str, FoundModel]) -> dict[str, FoundModel]:
+        """Return the models with one for each set of weights in the place of a network that the code reloads."""
+        split = {}
+        for name, found in models.items():
+            finder = self._weight_sets.get(id(found.model))
+            copies = {} if finder is None else finder.adopt_copies()
+            if not copies:
+                split[name] = found
+            for index, (identity, copy) in enumerate(copies.items()):
+                marked = identity.model_copy(update={"is_weight_set": True})
+                split[f"{name}.weights{index}"] = FoundModel(copy, marked, variable=None)
+        return split
 
     def look_inside(self, outer: FoundModel, obstacle: str) -> None:
         """Find the networks within a model from now on, as if the function called them itself."""
@@ -152,6 +168,8 @@ class ModelFinder:
         self._running[threading.get_ident()] = type(model)
         if id(model) not in self._seen and not self._is_closed:
             self._add(model, frame)
+        if id(model) in self._weight_sets and not self._is_closed:
+            self._weight_sets[id(model)].record_call()
         frame.f_trace_lines = False
         return self._trace_return
 
@@ -186,6 +204,8 @@ class ModelFinder:
         variable = min(holders - {"self"}, default=None)
         obstacle = None if identity.fingerprint else _NO_DIGEST
         self._found[identity] = FoundModel(model, identity, variable, obstacle)
+        if _is_torch_module(model):
+            self._weight_sets[key] = WeightSetFinder(model, self._identify)
 
 
 def _find_user_frame(frame: FrameType) -> FrameType | None:
