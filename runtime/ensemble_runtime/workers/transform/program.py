@@ -159,6 +159,7 @@ def _accelerate_direct_calls(program: Program) -> bool:
     calls = program.direct_calls
     function.before_call = calls.begin_record
     has_trees = calls.attach_estimators(compiles_trees=not postpones)
+    trim_heap()  # the rows that have verified the trees
     return has_trees and postpones
 
 
