@@ -18,9 +18,10 @@ Document = dict[str, Any]
 class _JobLimiter(pickle.Pickler):
     """Sets `n_jobs=1` wherever pickling finds it. `set_params` would miss the fitted clones in a meta-estimator."""
 
-    def persistent_id(self, obj: Any) -> None:
+    def persistent_id(self, obj: Any) -> str | None:
         if hasattr(type(obj), "get_params") and hasattr(obj, "n_jobs"):
             obj.n_jobs = 1
+        return "skipped" if type(obj).__module__.startswith("torch.jit.") else None  # TorchScript cannot be pickled
 
 
 class Mean(Worker):  # type: ignore[misc]

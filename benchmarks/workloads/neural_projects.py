@@ -1,6 +1,6 @@
 """Six neural projects after `ensemblectl save` and plain `up`, beside their own code in mosec.
 
-The environment variables ONLY, MODELS and BUILD are those of breadth.py.
+projects.py describes the environment variables.
 """
 
 from __future__ import annotations
@@ -24,4 +24,4 @@ def measure_neural_projects(effort: Effort) -> Report:
 
 
 if __name__ == "__main__":
-    main(measure_neural_projects, seconds=6, rounds=1)
+    main(measure_neural_projects, seconds=3, rounds=3)

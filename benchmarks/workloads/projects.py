@@ -5,6 +5,9 @@ A project is one module of this package that imports no other workload. It has t
 - `write_models() -> list[Record]` trains the models, writes their files into the working directory, and returns
   records that it has not trained on. The last 500 are the requests, and `save` gets the others.
 - `load_service()` loads those files, and returns an object with the method `predict(record)`.
+
+The variables ONLY, MODELS and BUILD are those of breadth.py. With RESUME, a run keeps the rows that earlier runs of the
+same commit have left in MODELS, so that the projects can be measured a few at a time.
 """
 
 from __future__ import annotations
@@ -16,27 +19,29 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import mean, median
+from statistics import median
 
-import numpy as np
-
-from benchmarks.harness.common import Effort, Report, progress
-from benchmarks.harness.load import Target
+from benchmarks.harness.common import Effort, Report, describe_origin, progress, ratio
+from benchmarks.harness.engine_calls import require_engine_calls
+from benchmarks.harness.load import Load, Target, wrk
+from benchmarks.harness.memory import measure_pss
 from benchmarks.harness.peer import ONE_THREAD, install_mosec
 from benchmarks.harness.planned import fresh_profiles
-from benchmarks.harness.servers import hide_thread_variables
+from benchmarks.harness.servers import free_port, hide_thread_variables, is_tuning, start_up
 from benchmarks.workloads.breadth import (
     CHECKED_RECORDS,
-    WARM_SECONDS,
+    TIMEOUT_SECONDS,
+    TRIAL_WARM_SECONDS,
     Case,
-    Starts,
-    Tuned,
+    Running,
+    await_checked_responses,
     measure_peer,
-    measure_start,
+    require_library_results,
     start_best_peer,
 )
 from benchmarks.workloads.breadth_models import RECORDS
@@ -44,20 +49,27 @@ from benchmarks.workloads.breadth_unchanged import ProjectFunction
 
 CONNECTIONS = 32
 SAVE_REPORT = "report.txt"
+LAST_ROW = "row.json"
+START_SECONDS = 2
 HEADER = (
     "project",
     "members",
+    "requests/s",
     "mosec, requests/s",
-    "first start, requests/s",
     "ratio",
-    "tuned, requests/s",
-    "tuned ratio",
+    "p99, ms",
+    "mosec, p99",
+    "first response, s",
+    "mosec, first response",
+    "tuned after, s",
+    "ratio at first",
+    "highest p99 until tuned, ms",
     "PSS, MiB",
-    "mosec's",
+    "mosec, PSS",
     "PSS ratio",
     "mosec's processes x batch size",
 )
-_RATIOS = ("ratio", "tuned ratio", "PSS ratio")
+_RATIOS = ("ratio", "ratio at first", "PSS ratio")
 _INFER = "from service import load_service\n\nservice = load_service()\npredict = service.predict\n"
 _TRAIN = f"""
 import json, service
@@ -127,35 +139,69 @@ def describe_members(case: Case) -> str:
     return report.partition("(members: ")[2].partition(")")[0]
 
 
+def load_until_tuned(ours: Running, base: str) -> list[Load]:
+    """Keep a server under load from its first response until it has loaded its engines."""
+    loads = [wrk(ours.requests, CONNECTIONS, START_SECONDS)]
+    while is_tuning(base):
+        if len(loads) * START_SECONDS > TIMEOUT_SECONDS:
+            raise RuntimeError(f"{base}: still tuning after {TIMEOUT_SECONDS} s")
+        loads.append(wrk(ours.requests, CONNECTIONS, START_SECONDS))
+    return loads
+
+
 def measure_project(case: Case, installation: Mapping[str, str], effort: Effort) -> dict[str, str]:
-    """Measure each first start between two runs of mosec, and return the cells of the project's row."""
-    starts = Starts()
+    """Measure a first start, and then both servers in turn. Return the cells of the project's row."""
     with ExitStack() as servers:
         peer, mosec = start_best_peer(case, installation, servers)
-        peer_rates = [measure_peer(mosec, effort.seconds).per_second]
-        for _ in range(effort.rounds):
-            with fresh_profiles():
-                measure_start(case, mosec, effort.seconds, starts)
-            peer_rates.append(measure_peer(mosec, effort.seconds).per_second)
+        servers.enter_context(fresh_profiles())
+        port = free_port()
+        base = f"http://127.0.0.1:{port}"
+        started = time.perf_counter()
+        server = servers.enter_context(closing(start_up(case.manifest, port)))
+        ours = await_checked_responses(case, server, f"{base}/v1/models/{case.name}:predict")
+        first_loads = load_until_tuned(ours, base)
+        tuned_seconds = time.perf_counter() - started
+        require_library_results(case, ours.requests)
 
-    peer_rate = mean(peer_rates)
-    first_rate = median(starts.rates)
-    tuned = Tuned(*np.median(starts.tuned, axis=0))
+        loads, peer_loads = [], []
+        for _ in range(effort.rounds):
+            loads.append(measure_peer(ours, effort.seconds, TRIAL_WARM_SECONDS))
+            peer_loads.append(measure_peer(mosec, effort.seconds, TRIAL_WARM_SECONDS))
+        require_engine_calls(base, case.manifest)
+        pss_mib, peer_pss_mib = (measure_pss(side.server.pid) / 2**20 for side in (ours, mosec))
+
+    rates = [load.per_second for load in loads]
+    peer_rates = [load.per_second for load in peer_loads]
     cells = [
         case.name,
         describe_members(case),
-        f"{peer_rate:,.0f}",
-        f"{first_rate:,.0f}",
-        f"{first_rate / peer_rate:.2f}",
-        f"{tuned.per_second:,.0f}",
-        f"{tuned.per_second / peer_rate:.2f}",
-        f"{tuned.pss_mib:,.0f}",
-        f"{tuned.peer_pss_mib:,.0f}",
-        f"{tuned.pss_mib / tuned.peer_pss_mib:.2f}",
+        f"{median(rates):,.0f}",
+        f"{median(peer_rates):,.0f}",
+        f"{ratio(rates, peer_rates):.2f}",
+        f"{median(load.p99_ms for load in loads):.0f}",
+        f"{median(load.p99_ms for load in peer_loads):.0f}",
+        f"{ours.first_response_seconds:.1f}",
+        f"{mosec.first_response_seconds:.1f}",
+        f"{tuned_seconds:.0f}",
+        f"{first_loads[0].per_second / median(peer_rates):.2f}",
+        f"{max(load.p99_ms for load in first_loads):.0f}",
+        f"{pss_mib:,.0f}",
+        f"{peer_pss_mib:,.0f}",
+        f"{pss_mib / peer_pss_mib:.2f}",
         f"{peer.processes} x {peer.batch}",
     ]
     progress(" | ".join(cells))
     return dict(zip(HEADER, cells, strict=True))
+
+
+def provide_row(case: Case, installation: Mapping[str, str], effort: Effort) -> dict[str, str]:
+    """Measure a project. With the variable RESUME, return its last row instead if that is of this commit."""
+    file = case.pickled.with_name(LAST_ROW)
+    origin = f"{describe_origin()} {effort}"
+    last = json.loads(file.read_text()) if os.environ.get("RESUME") and file.exists() else {}
+    row: dict[str, str] = last.get(origin) or measure_project(case, installation, effort)
+    file.write_text(json.dumps({origin: row}))
+    return row
 
 
 def summarize_rows(rows: Sequence[Mapping[str, str]]) -> list[dict[str, str]]:
@@ -177,10 +223,11 @@ def describe_method(projects: Sequence[Project], effort: Effort) -> str:
         f"cache. mosec imports the same source, has one thread in each process, and runs the fastest of three "
         f"configurations. wrk posts {RECORDS} different JSON records, one in each request, over {CONNECTIONS} "
         f"connections from the same cores. After a server's first response, {CHECKED_RECORDS} responses are compared "
-        f"with the project's own results. Load then begins at once, with {WARM_SECONDS} s of warm-up and "
-        f"{effort.seconds:g} s that count. When our server has loaded its engines, its results are checked and its "
-        "rate is measured again, and then the PSS of all processes of each side, including `up` itself. mosec's rate "
-        f"is the mean of its runs before and after each start. Rounds: {effort.rounds}, with medians."
+        f"with the project's own results. Ours then gets load at once, in runs of {START_SECONDS} s, of which the "
+        "first gives the ratio at first. The time until it has loaded its engines counts from the start of `up` to the "
+        "end of such a run. Its results are then checked again, and the two servers get load in turn, with "
+        f"{TRIAL_WARM_SECONDS} s of warm-up and {effort.seconds:g} s that count. Rounds: {effort.rounds}, with "
+        "medians. The PSS is that of all processes of each side at the end, including `up` itself."
     )
 
 
@@ -195,7 +242,7 @@ def select_projects(projects: Sequence[Project]) -> list[Project]:
 
 
 def measure_projects(projects: Sequence[Project], effort: Effort) -> Report:
-    """Measure the selected projects. The variables ONLY, MODELS and BUILD are those of breadth.py."""
+    """Measure the selected projects."""
     selected = select_projects(projects)
     with tempfile.TemporaryDirectory() as scratch:
         models = Path(os.environ.get("MODELS") or scratch).resolve()
@@ -203,7 +250,7 @@ def measure_projects(projects: Sequence[Project], effort: Effort) -> Report:
         if os.environ.get("BUILD"):
             sys.exit()
         with install_mosec() as installation:
-            rows = [measure_project(case, installation, effort) for case in cases]
+            rows = [provide_row(case, installation, effort) for case in cases]
     rows += summarize_rows(rows)
     table = [[row.get(column, "") for column in HEADER] for row in rows]
     return Report(describe_method(selected, effort), HEADER, table)

@@ -1,6 +1,6 @@
 """Eight tabular projects that resemble public services, saved by the command, beside their own code in mosec.
 
-Environment variables: ONLY, MODELS and BUILD, as for breadth.py.
+projects.py describes the environment variables.
 """
 
 from __future__ import annotations
@@ -26,4 +26,4 @@ def measure_tabular_projects(effort: Effort) -> Report:
 
 
 if __name__ == "__main__":
-    main(measure_tabular_projects, seconds=4, rounds=1)
+    main(measure_tabular_projects, seconds=3, rounds=3)

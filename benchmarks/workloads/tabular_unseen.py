@@ -1,6 +1,6 @@
 """Four further tabular projects, measured like those of tabular_projects.py. No engine was tuned to them.
 
-Environment variables: ONLY, MODELS and BUILD, as for breadth.py.
+projects.py describes the environment variables.
 """
 
 from __future__ import annotations
@@ -22,4 +22,4 @@ def measure_unseen_projects(effort: Effort) -> Report:
 
 
 if __name__ == "__main__":
-    main(measure_unseen_projects, seconds=4, rounds=1)
+    main(measure_unseen_projects, seconds=3, rounds=3)
