@@ -52,13 +52,10 @@ class Weights:
         views = [_view_array(values) for values in arrays if values.size]
         self._has_tensors = bool(tensors)
         with self._bypass_torch_modes():
-            self._versioned = [tensor for tensor in tensors if not tensor.is_inference()]
             self._dense = list(filter(_is_dense, tensors))
             self._storages = [tensor.untyped_storage() for tensor in self._dense]
             compared, self._watched = _divide_tensors(self._dense, compares_all=is_reloaded)
-            if is_reloaded:
-                compared_ids = set(map(id, compared))
-                self._versioned = [tensor for tensor in self._versioned if id(tensor) not in compared_ids]
+            self._versioned = _list_versioned(tensors, excluded=compared if is_reloaded else ())
             self._versions = self._read_versions()
             views += map(_view_tensor, compared)
             views += [storage.view_bytes(_FIRST_BYTES) for storage in self._watched]
@@ -96,6 +93,11 @@ class Weights:
     def _bypass_torch_modes(self) -> Any:
         """A `Placement` would otherwise be called for each attribute of each tensor."""
         return sys.modules["torch"]._C.DisableTorchFunction() if self._has_tensors else nullcontext()
+
+
+def _list_versioned(tensors: Sequence[Any], *, excluded: Sequence[Any]) -> list[Any]:
+    excluded_ids = set(map(id, excluded))
+    return [tensor for tensor in tensors if not tensor.is_inference() and id(tensor) not in excluded_ids]
 
 
 def _divide_tensors(tensors: Sequence[Any], *, compares_all: bool) -> tuple[list[Any], list[WatchedStorage]]:
