@@ -285,7 +285,8 @@ def _compute_object_changes(
         children += filter(None, [budget])
     children += _build_network_objects(owner, plans.values(), existing, settings)
     # The operator cannot read Secrets, so it tries to create the token with every new pod and never updates it.
-    token = [build_token_secret(owner)] if (step.create or preflight.create) and spans_nodes(plans.values()) else []
+    creates_pods = bool(step.create or preflight.create)
+    token = [build_token_secret(owner)] if creates_pods and spans_nodes(plans.values()) else []
     needed = {(body["kind"], body["metadata"]["name"]) for body in children}
     is_suspended = decision.outcome is Outcome.SUSPEND
     return Changes(
@@ -313,8 +314,16 @@ def _list_pod_names(pod_sets: Iterable[DesiredPodSet]) -> frozenset[str]:
     return frozenset(name for pod_set in pod_sets for name in pod_set.pods)
 
 
+def _list_live_pods(existing: ObservedObjects) -> list[ManagedPod]:
+    return [pod for pod in existing.pods.values() if not pod.deleting]
+
+
 def _exclude_live_pods(pods: Iterable[RunningPod], names: Container[str]) -> list[RunningPod]:
-    return [pod for pod in pods if pod.name not in names or pod.ended]
+    kept = []
+    for pod in pods:
+        if pod.ended or pod.name not in names:
+            kept.append(pod)
+    return kept
 
 
 def _find_stored_revision(
@@ -477,7 +486,7 @@ def _keep_serving(
 ) -> Changes:
     """Return the changes for an ensemble whose pods cannot be replaced at present: only repairs of other objects."""
     changes = _fit_budget_to_pods(owner, existing)
-    heads = [pod for pod in existing.pods.values() if pod.is_head and not pod.deleting]
+    heads = [pod for pod in _list_live_pods(existing) if pod.is_head]
     damaged = []
     if heads and _is_damaged((SERVICES, owner.name), existing):
         oldest = min(heads, key=lambda pod: (not pod.is_in_service, pod.created))
@@ -512,8 +521,8 @@ def _add_gpu_conflicts(
 
 def _fit_budget_to_pods(owner: Owner, existing: ObservedObjects) -> Changes:
     """Return the changes to the budget of an ensemble whose pods cannot be replaced, so that it waits for none."""
-    live = [pod for pod in existing.pods.values() if pod.node and not pod.deleting]
-    budget = build_disruption_budget(owner, len({pod.replica for pod in live}), len(live))
+    scheduled = [pod for pod in _list_live_pods(existing) if pod.node]
+    budget = build_disruption_budget(owner, len({pod.replica for pod in scheduled}), len(scheduled))
     if budget is not None:
         return Changes(apply=tuple(_select_changed([budget], existing)))
     key = (BUDGETS, owner.name)

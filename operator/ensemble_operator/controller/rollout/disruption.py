@@ -30,7 +30,8 @@ def build_budget(
 ) -> Object | None:
     """Return the PodDisruptionBudget for the desired `replicas`, if there is one. `pending` have a Pending pod."""
     # A terminating pod counts, because its successor may need only the quota or the devices that it frees.
-    scheduled = [pod for pod in running if pod.placed and not pod.stuck]
+    placed = (pod for pod in running if pod.placed)
+    scheduled = [pod for pod in placed if not pod.stuck]
     if any(seconds <= 0 for seconds in scheduling_deadlines):
         return build_disruption_budget(owner, len({pod.replica for pod in scheduled}), len(scheduled))
 
@@ -51,7 +52,8 @@ def find_evacuation_deadline(
     now: datetime,
 ) -> float | None:
     """Return the seconds that the replacement of a draining replica has left, or None unless one is starting."""
-    draining = [pod for pod in running if pod.is_available and pod.draining]
+    available = (pod for pod in running if pod.is_available)
+    draining = [pod for pod in available if pod.draining]
     seconds = []
     for pod_set in wanted:
         is_replacement = any(pod.replica == pod_set.replica and pod.name not in pod_set.pods for pod in draining)
