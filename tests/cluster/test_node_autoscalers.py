@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -25,6 +26,7 @@ pytestmark = pytest.mark.timeout(300)
 POOL = {"pool": "autoscaled"}
 NODES = (node("autoscaled-full", cores=1, labels=POOL),)
 COSTS = {"device_type": "cpu-1", "memory_mib": 100}
+DECLARED_POOL = {"name": "declared", "labels": {"pool": "declared"}, "cores": 16, "memoryMib": 16384, "maxNodes": 4}
 
 
 def apply_ensemble(space: Space, name: str = "e", labels: dict[str, str] = POOL, **spec: Any) -> None:
@@ -78,8 +80,13 @@ def fill_nodes(space: Space, names: list[str]) -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def operator(kwok: Kwok, nodes: list[str], helm: Helm) -> Iterator[Operator]:
-    with run_operator_with_webhook(kwok.plane, helm) as running:
+    metadata = {"name": "pools", "namespace": "default", "labels": {"app.kubernetes.io/part-of": "ensembles"}}
+    data = {"pools.yaml": json.dumps([DECLARED_POOL])}
+    pools = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}
+    kwok.plane.admin.create(pools)
+    with run_operator_with_webhook(kwok.plane, helm, static_inventory="pools", static_namespace="default") as running:
         yield running
+    kwok.plane.kubectl("delete", "configmap", "pools", "pools-learnt", "--ignore-not-found", namespace="default")
 
 
 @pytest.fixture
@@ -147,6 +154,19 @@ def test_autoscaler_empties_an_underused_node(
 
     assert wait_until_served(space, "a") == wait_until_served(space, "b") == set(added_nodes)
     assert count_fewest_endpoints(recording, "a", "b") == [1, 1]
+
+
+def test_drain_in_a_declared_pool_leaves_no_gap(space: Space, kwok: Kwok, added_nodes: list[str]) -> None:
+    labels = DECLARED_POOL["labels"]
+    added_nodes += kwok.add(*(node(f"declared-{name}", cores=16, labels=labels) for name in "ab"))
+    apply_ensemble(space, labels=labels)
+    (home,) = wait_until_served(space)
+    recording = Recording(space, "endpointslices")
+
+    space.plane.kubectl("drain", home, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=60s")
+
+    assert wait_until_served(space) == set(added_nodes) - {home}
+    assert count_fewest_endpoints(recording, "e") == [1]
 
 
 def test_cpu_replica_prefers_a_small_node_to_an_idle_one_with_gpus(

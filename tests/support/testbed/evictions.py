@@ -21,7 +21,7 @@ _ACCOUNT = "ens-ensembles"
 
 
 @contextmanager
-def run_operator_with_webhook(plane: ControlPlane, helm: Helm) -> Iterator[Operator]:
+def run_operator_with_webhook(plane: ControlPlane, helm: Helm, **settings: str) -> Iterator[Operator]:
     """Run the operator with the chart's permissions and its webhook."""
     plane.admin.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": RELEASE_NAMESPACE}})
     token = plane.service_account(RELEASE_NAMESPACE, _ACCOUNT)
@@ -29,7 +29,7 @@ def run_operator_with_webhook(plane: ControlPlane, helm: Helm) -> Iterator[Opera
     plane.kubectl("apply", "-f", "-", manifests=objects, namespace=RELEASE_NAMESPACE)
     try:
         with mock.patch.dict("os.environ", HOSTNAME=OPERATOR_POD):
-            operator = Operator(plane, token=token, eviction_webhook=f"{RELEASE_NAMESPACE}/{WEBHOOK}")
+            operator = Operator(plane, token=token, eviction_webhook=f"{RELEASE_NAMESPACE}/{WEBHOOK}", **settings)
         with operator:
             _connect_webhook(operator, starts=1)
             pod = plane.admin.path(_build_operator_pod())
