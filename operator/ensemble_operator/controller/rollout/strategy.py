@@ -300,7 +300,8 @@ class _StepBuilder:
         selected_pods = (pod for pod in self._pods if pod.revision == serving)
         selected_replicas = {pod.replica for pod in selected_pods if _is_serving([pod])}
         has_unselected_replica = not self._available <= selected_replicas
-        is_gradual = self._must_stop or self._blocked or self._max_surge < len(self._wanted)
+        has_waiting_replica = self._must_stop or self._blocked or self._stranded & self._available
+        is_gradual = has_waiting_replica or self._max_surge < len(self._wanted)
         return bool(self._limits.mix_revisions or is_gradual or has_unselected_replica)
 
     def _list_revisions(self, replicas: set[int]) -> set[PodRevision]:

@@ -305,17 +305,6 @@ def build_request(
         compute_memory=compute_memory,
         stated_millis=parse_quantity(spec.placement.resources.requests.get("cpu", 0), per=MILLIS),
     )
-    moves = MovePolicy(
-        surge=spec.rollout.strategy is Strategy.ROLLING_UPDATE and demand.max_surge > 0,
-        max_surge=demand.max_surge,
-        is_update=demand.is_update,
-        replans=can_replan(spec) and demand.max_surge > 0,
-        ratios_drifted=demand.ratios_drifted,
-        movable=movable.for_consolidation,
-        yielding=movable.for_waiting_pods if demand.max_surge > 0 else frozenset(),
-        slow=demand.slow,
-        evicted=demand.evicted,
-    )
     return DeviceRequest(
         key="/".join(demand.key),
         problem=problem,
@@ -324,12 +313,29 @@ def build_request(
         rank=rank,
         holdings=holdings,
         host=host,
-        moves=moves,
+        moves=_build_move_policy(demand, movable),
         avoided_nodes=demand.avoid,
         broken_nodes=demand.broken_nodes,
         warm_nodes=demand.wake_nodes,
         vacated=demand.vacated,
         plan_only=spec.mode is Mode.PLAN_ONLY,
+    )
+
+
+def _build_move_policy(demand: Demand, movable: MovableReplicas) -> MovePolicy:
+    spec = demand.spec
+    may_surge = spec.rollout.strategy is Strategy.ROLLING_UPDATE and demand.max_surge > 0
+    return MovePolicy(
+        surge=may_surge,
+        must_surge=may_surge and spec.rollout.unavailable_limit(spec.replicas) == 0,
+        max_surge=demand.max_surge,
+        is_update=demand.is_update,
+        replans=can_replan(spec) and demand.max_surge > 0,
+        ratios_drifted=demand.ratios_drifted,
+        movable=movable.for_consolidation,
+        yielding=movable.for_waiting_pods if demand.max_surge > 0 else frozenset(),
+        slow=demand.slow,
+        evicted=demand.evicted,
     )
 
 
@@ -537,7 +543,7 @@ def allocate_rolling(
             if key in frozen:
                 continue
             grant = allocation.grants[request.key]
-            if demand.outdated <= {*grant.plans, *grant.pending}:
+            if demand.outdated <= {*grant.plans, *grant.pending, *grant.deferred}:
                 continue
             if key in surge:
                 surge.remove(key)

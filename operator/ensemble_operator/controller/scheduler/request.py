@@ -250,6 +250,8 @@ class MovePolicy:
 
     surge: bool = False
     """Whether a running replica that must change moves to free devices, if there are any."""
+    must_surge: bool = False
+    """Whether an update may stop no replica before its replacement is ready."""
     max_surge: int = 0
     """Maximum number of replicas that may have a replacement starting beside them."""
     is_update: bool = False

@@ -59,6 +59,44 @@ def test_update_moves_to_a_node_whose_gpus_are_offered(fleet):
     assert min(counts) == 1 and fleet.list_serving_nodes("model") == ["other"]
 
 
+def close_node(fleet, node: str, cause: str) -> Body:
+    """Keep new pods off a node without draining it, and return the placement of an update."""
+    if cause == "device plugin":
+        offer_gpus(fleet, node, 0)
+    elif cause == "taint":
+        taint = {"key": "reserved", "effect": "NoSchedule"}
+        fleet.api.update(fleet.api.objects["Node", "", node], {"spec": {"taints": [taint]}})
+    else:
+        return {"image": "runtime:2", "nodeSelector": {"open": "yes"}}
+    return {"image": "runtime:2"}
+
+
+@pytest.mark.parametrize("cause", ["device plugin", "taint", "selector"])
+@pytest.mark.parametrize(("replicas", "max_surge"), [(2, 1), (2, None), (3, 1), (3, 2)])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_replica_that_frees_no_usable_gpu_moves_last(fleet, cause, replicas, max_surge, restarts):
+    fleet.add_node("home", A100)
+    fleet.add_ensemble("model", rollout={"maxSurge": max_surge, "maxUnavailable": 0})
+    fleet.run(30)
+    fleet.add_node("other", A100, replicas, labels={"open": "yes"})  # one GPU is spare
+    fleet.edit("model", replicas=replicas)
+    fleet.run(30)
+
+    fleet.edit("model", placement=close_node(fleet, "home", cause))
+    for _ in range(30):
+        if restarts:
+            fleet.restart_operator()
+        fleet.run(10)
+        assert len(fleet.list_endpoints("model")) >= replicas
+        conditions = {problem["condition"] for problem in fleet.get_status("model").get("problems", ())}
+        assert conditions <= {"Progressing"}
+        is_up_to_date = fleet.get_condition("model", "UpToDate")["status"] == "True"
+        assert not is_up_to_date or set(list_images(fleet)) == {"runtime:2"}
+
+    assert list_images(fleet) == ["runtime:2"] * replicas
+    assert fleet.list_serving_nodes("model") == ["other"] * replicas
+
+
 def test_no_pod_is_preempted_for_a_gpu_that_is_not_offered(fleet):
     fleet.add_node("home", A100)
     fleet.add_ensemble("model")

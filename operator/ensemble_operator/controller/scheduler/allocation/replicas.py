@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from ensemble_operator.controller.decision import Nomination, Shortfall
+from ensemble_operator.controller.scheduler.allocation.deferral import should_defer
 from ensemble_operator.controller.scheduler.allocation.growth import SlowDevicesError, place_for_gain
 from ensemble_operator.controller.scheduler.allocation.running import plan_in_place, plan_surge
 from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
@@ -49,11 +50,7 @@ class ReplicaPlacer:
         is_new = index not in request.holdings.replicas
         if is_new and state.waiting is not None:
             return  # if one new replica does not fit, neither does the next
-        self._snapshot.release(request, held.devices)
-        try:
-            self._start(state, index, self._place_on_free(state, index, held))
-        except EnsembleError as error:
-            self._preempt_or_wait(state, index, held, error)
+        self._move_to_free(state, index, held)
 
     def plan_without_allocating(self, state: EnsembleState) -> None:
         """Plan a PlanOnly ensemble on the remaining devices."""
@@ -85,6 +82,27 @@ class ReplicaPlacer:
         state.placed[index] = kept
         self._victims.record_placement(request, kept)
         return True
+
+    def _move_to_free(self, state: EnsembleState, index: int, held: Replica) -> None:
+        """Start a replica on free devices. Otherwise it waits for its siblings' update, for victims or for capacity."""
+        self._snapshot.release(state.request, held.devices)
+        try:
+            placed = self._place_on_free(state, index, held)
+        except EnsembleError as error:
+            if should_defer(self._snapshot, state, index, fits=False):
+                self._defer(state, index, held)
+            else:
+                self._preempt_or_wait(state, index, held, error)
+            return
+        if should_defer(self._snapshot, state, index, fits=True):
+            self._defer(state, index, held)
+        else:
+            self._start(state, index, placed)
+
+    def _defer(self, state: EnsembleState, index: int, held: Replica) -> None:
+        state.deferred.add(index)
+        state.stranded[index] = state.request.holdings.replicas[index]
+        self._snapshot.claim(state.request, held.devices)
 
     def _start(self, state: EnsembleState, index: int, placed: ReplicaPlacement) -> None:
         state.placed[index] = placed

@@ -156,10 +156,11 @@ def _can_run(free: Ledger, request: DeviceRequest, index: int, held: Replica, pl
         return True
     if has_cpu_pod_on_gpu_node(request, free, placed):
         return False
-    return all(_accepts_new_pod(free.nodes[device.node], device, request.constraints) for device in placed.devices)
+    return all(accepts_new_pod(free.nodes[device.node], device, request.constraints) for device in placed.devices)
 
 
-def _accepts_new_pod(node: Node, device: Device, constraints: NodeConstraints) -> bool:
+def accepts_new_pod(node: Node, device: Device, constraints: NodeConstraints) -> bool:
+    """Return whether a new pod could start on a device once it is free."""
     if explain_unschedulable(node, constraints) is not None:
         return False
     _, name = device.gpu_slot

@@ -48,6 +48,8 @@ class Grant:
     """The ensemble that preempted this one."""
     stranded: Mapping[int, Replica] = field(default_factory=dict)
     """Waiting replicas that lost devices, e.g. with a node, and their previous devices."""
+    deferred: Set[int] = frozenset()
+    """Those of them that lack no capacity, but move after their siblings; see `allocation.deferral`."""
     nomination: Nomination | None = None
     sharing_note: str | None = None
     """See `Decision.sharing_note`."""
@@ -83,6 +85,7 @@ class EnsembleState:
     preempted: set[int] = field(default_factory=set)
     """Replicas that lost devices to other ensembles."""
     stranded: dict[int, Replica] = field(default_factory=dict)
+    deferred: set[int] = field(default_factory=set)
     waiting: str | None = None
     preempted_by: str | None = None
     nomination: Nomination | None = None
@@ -172,6 +175,7 @@ class EnsembleState:
             waiting=self.waiting,
             preempted_by=self.preempted_by,
             stranded=self.stranded,
+            deferred=self.deferred,
             nomination=self.nomination,
             sharing_note=self.sharing_note,
             declined_rate=self.declined_rate,
