@@ -256,6 +256,9 @@ bench-analysis: $(DEV_READY) ## How often the default analysis passes a refit, a
 bench-shared-layers: $(DEV_READY) ## Folds with a frozen backbone or frozen lower layers, compared with OpenVINO behind mosec
 	$(BIN)/python -m benchmarks.workloads.shared_layers $(ARGS)
 
+bench-web-apps: $(DEV_READY) ## Flask and FastAPI apps after `ensemblectl save --app`, compared with gunicorn and uvicorn (needs wrk)
+	$(BIN)/python -m benchmarks.workloads.web_apps $(ARGS)
+
 bench-tabular-projects: $(DEV_READY) ## Twelve tabular projects after `ensemblectl save`, compared with their own code behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.tabular_projects $(ARGS)
 	$(BIN)/python -m benchmarks.workloads.tabular_unseen $(ARGS)

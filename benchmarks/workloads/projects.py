@@ -100,16 +100,22 @@ class Project:
     description: str
 
 
-def save_project(project: Project, folder: Path) -> None:
-    """Train and save a project, each in a new process. The report of `save` marks the folder as complete."""
-    progress(f"{project.name}: training, then `ensemblectl save`")
+def train_project(module: str, folder: Path) -> Path:
+    """Replace a folder with a project's records, results and trained source, and return the folder of the latter."""
     shutil.rmtree(folder, ignore_errors=True)
     source = folder / "source"
     source.mkdir(parents=True)
-    shutil.copy(Path(__file__).with_name(f"{project.module}.py"), source / "service.py")
+    shutil.copy(Path(__file__).with_name(f"{module}.py"), source / "service.py")
     (source / "infer.py").write_text(_INFER)
     for script in (_TRAIN, _PREDICT):
         subprocess.run([sys.executable, "-c", script], cwd=source, env=os.environ | ONE_THREAD, check=True)
+    return source
+
+
+def save_project(project: Project, folder: Path) -> None:
+    """Train and save a project, each in a new process. The report of `save` marks the folder as complete."""
+    progress(f"{project.name}: training, then `ensemblectl save`")
+    source = train_project(project.module, folder)
     (folder / "peer.pickle").write_bytes(pickle.dumps(ProjectFunction(source)))
 
     command = [sys.executable, "-P", "-m", "ensemblectl", "save", f"../{project.name}"]
