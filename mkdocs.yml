@@ -29,6 +29,7 @@ nav:
   - Home: index.md
   - Start:
       - start/own-code.md
+      - start/web-app.md
       - start/first-ensemble.md
       - start/model-files.md
       - start/install.md

@@ -136,6 +136,22 @@ def test_project_and_live_function(reader: Reader) -> None:
 
 
 @pytest.mark.slow
+def test_web_app(reader: Reader) -> None:
+    page = Page("docs/start/web-app.md")
+    install(reader, page)
+    (reader.folder / "train.py").write_text(read_listing(Page("docs/start/own-code.md"), "# train.py"))
+    (reader.folder / "app.py").write_text(read_listing(page, "# app.py"))
+    (reader.folder / "examples").unlink()  # the guide starts in an empty folder
+    reader.type(page.find("python train.py"))
+
+    report = reader.type(page.find("ensemblectl save"), keep=r"(?s)^saved .*")
+    assert "linear, trees: its calls of `predict` are planned" in report
+    reader.type(page.find("ensemblectl up"))
+    assert json.loads(reader.type(page.find("curl")))["estimate"] == pytest.approx(208.5, abs=1)
+    assert json.loads(reader.type(page.find("curl", 1))) == {"missing": ["bp"]}
+
+
+@pytest.mark.slow
 def test_retraining(reader: Reader) -> None:
     page = Page("docs/lifecycle/retrain/retrain.md")
     log = reader.folder / "server.log"
