@@ -188,7 +188,7 @@ def _endpoints() -> Iterator[Line]:
     from ensemble_runtime.gateway.http.app import build_app
     from ensemble_runtime.gateway.protocol.parser import REQUEST_PARAMETERS, SIGNALS
 
-    config = SimpleNamespace(shard=None, serving=Serving())
+    config = SimpleNamespace(shard=None, transforms=None, serving=Serving())
     inference: Any = SimpleNamespace(config=config, pipeline=None, clients=None)
     for route in build_app(inference).router.routes():
         assert route.resource is not None

@@ -171,7 +171,7 @@ EXCLUSIONS = (
     Exclusion(OPTIMIZE, LEVELS, "it runs each member alone, and higher levels need those below them"),
     Exclusion(OPTIMIZE, SIDE_EFFECTS, "it runs each record many times"),
     Exclusion(GRPC, WEB_APP, _HAS_OWN_API, "remove the port"),
-    Exclusion(LATER_TRANSFORMS, WEB_APP, _HAS_OWN_API, "move those steps into the app"),
+    Exclusion(WEB_APP, LATER_TRANSFORMS, _HAS_OWN_API, "move those steps into the app"),
     Exclusion(PARTITION, LEVELS, "a split model receives all inputs, and not those of its level"),
     Exclusion(
         PER_ROW_RULE,

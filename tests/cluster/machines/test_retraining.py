@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import requests
 import yaml
 from sklearn.linear_model import LinearRegression
 
@@ -178,3 +179,62 @@ def test_project_goes_from_its_source_to_a_pod_and_is_retrained_there(
         rollout = ensemble.space.status("rent")["rollout"]
         assert (rollout["method"], rollout["analysis"]["outcome"]) == ("InPlace", "Passed")
         assert list_containers(ensemble) == containers
+
+
+# The image has no web framework, and the nodes have no network to build another.
+WEB_APP = """
+    import json
+    from infer import predict
+
+    def app(environ, start_response):
+        if environ["PATH_INFO"] != "/score":  # also those of the probes
+            start_response("500 No Such Route", [("Content-Type", "text/plain")])
+            return [b"the app's own error"]
+        records = json.load(environ["wsgi.input"])["instances"]
+        start_response("200 OK", [("Content-Type", "application/json")])
+        return [json.dumps({"predictions": [predict(record)["price"] for record in records]}).encode()]
+"""
+
+
+@pytest.mark.usefixtures("custom_code")
+def test_web_app_goes_from_its_source_to_pods_and_is_retrained_and_rolled_back(
+    cluster: Cluster, room: str, bucket: RunningStore, tmp_path: Path
+) -> None:
+    workspace = Workspace(Path(sys.executable).with_name("ensemblectl"), tmp_path / "rent")
+    records = [{"x": row / 7} for row in range(8)]
+    with Pushed(cluster, room, "rent", workspace, path="/score") as ensemble:
+
+        def push(slope: float, rollout: dict[str, object]) -> Release:
+            project = write_scaled_project(tmp_path / "project", slope)
+            prices = [result["price"] for result in project.predict(records)]
+            project.write({"web.py": WEB_APP})
+            bodies = [{"instances": records[:count]} for count in range(1, 9)]
+            settings = {"spec": {"devices": {"kinds": ["CPU"], "max": 1}, "rollout": rollout}}
+            ensemblectl.save(
+                workspace.folder, app="web:app", path="/score", data=bodies, project=project.root, manifest=settings
+            )
+            manifest = ensemble.push(bucket, "--image", images.RUNTIME)
+            return Release(manifest, lambda predictions: np.allclose(predictions, prices))
+
+        first, good, bad = (push(slope, {"analysis": {"minRows": 50}}) for slope in (2.0, 2.02, -30.0))
+        in_new_pods = push(3.0, {"analysis": None, "inPlace": False})
+        shutil.rmtree(tmp_path / "project")
+        ensemble.deploy(first, records)
+        containers = list_containers(ensemble)
+        response = requests.get(f"{ensemble.url}/v2/health/ready", timeout=60)
+        assert (response.status_code, response.text) == (500, "the app's own error")
+
+        with ensemble.send_load(records, [first, good]):
+            ensemble.deploy(good, records)
+        rollout = ensemble.space.status("rent")["rollout"]
+        assert (rollout["method"], rollout["analysis"]["outcome"]) == ("InPlace", "Passed")
+
+        with ensemble.send_load(records, [good]):
+            ensemble.apply(bad)
+            ensemble.space.wait("rent", "Stalled", "True", 600)
+        assert ensemble.space.status("rent")["rollout"]["phase"] == "RolledBack"
+        assert list_containers(ensemble) == containers
+
+        with ensemble.send_load(records, [good, in_new_pods]):
+            ensemble.deploy(in_new_pods, records)
+        assert list_containers(ensemble).isdisjoint(containers)

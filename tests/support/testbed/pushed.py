@@ -54,7 +54,9 @@ class _RecordLoad(Load):
 class Pushed:
     """A context manager that deletes the ensemble at its end. `name` is the one in the workspace's ensemble.yaml."""
 
-    def __init__(self, cluster: Cluster, namespace: str, name: str, workspace: Workspace) -> None:
+    def __init__(self, cluster: Cluster, namespace: str, name: str, workspace: Workspace, *, path: str = "") -> None:
+        """`path` is the route of a web app that takes `instances` and returns `predictions`."""
+        self._path = path or f"/v1/models/{name}:predict"
         self.space = Space(cluster.plane, namespace)
         self.name = name
         self._cluster = cluster
@@ -121,7 +123,7 @@ class Pushed:
 
     @property
     def _predict_url(self) -> str:
-        return f"{self.url}/v1/models/{self.name}:predict"
+        return self.url + self._path
 
     def _has_no_terminating_pod(self) -> bool:
         return not any("deletionTimestamp" in pod["metadata"] for pod in self.space.items("pods", self.name))

@@ -28,6 +28,12 @@ COMBINED_BY_TRANSFORM = {
     "combination": {"rule": "Transform", "predictions": "Values"},
     "transforms": declare("CountingMerges", memberOutputs=True),
 }
+WEB_APP = {
+    "type": "Functions",
+    "allowCode": True,
+    "files": {"functions": {"uri": "file:///functions.zip"}},
+    "options": {"inputs": [X], "outputs": [Y], "predict": True, "app": {"path": "/predict"}},
+}
 
 CHANGES: dict[Feature, dict[str, Any]] = {
     features.LEVELS: {"b": {"level": 2}, "inputs": X | {"name": "s", "shape": [2], "stack": {"groups": [["a"]]}}},
@@ -49,6 +55,9 @@ CHANGES: dict[Feature, dict[str, Any]] = {
     features.TEXT: {"inputs": {"name": "text", "datatype": "BYTES", "shape": [1]}},
     features.VARIABLE_INPUTS: {"inputs": X | {"name": "tokens", "shape": [-1]}},
     features.COMPUTED_OUTPUTS: {"outputs": {"name": "z", "datatype": "INT64", "shape": [], "kind": "Label", "of": "y"}},
+    features.WEB_APP: COMBINED_BY_TRANSFORM | {"transforms": WEB_APP},
+    features.GRPC: {"serving": {"grpcPort": 8001}},
+    features.LATER_TRANSFORMS: {"transforms": [declare("Identity"), declare("Identity")]},
 }
 """For each feature: fields of the members `a` and `b` or of a section, or a further tensor."""
 
@@ -59,7 +68,7 @@ def make_spec(*changes: dict[str, Any]) -> dict[str, Any]:
     for change in changes:
         for key, fields in change.items():
             if key in ("inputs", "outputs", "transforms"):
-                spec.setdefault(key, []).append(fields)
+                spec.setdefault(key, []).extend(fields if isinstance(fields, list) else [fields])
             else:
                 (members | spec)[key].update(fields)
     return spec

@@ -75,8 +75,9 @@ def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Applic
     serving = service.config.serving
     endpoints = Endpoints(service, page=serving.page and ui_port is (serving.page_port is not None))
     shard = service.config.shard is not None
-    # A record would reach a web app past its clients' routes, and with the credentials of `save`.
-    reject = endpoints.reject_on_shard if shard else endpoints.reject_for_app if serves_app(service.config) else None
+    reject = endpoints.reject_on_shard if shard else None
+    if serves_app(service.config):  # a record would reach it past its clients' routes, with the credentials of `save`
+        reject = endpoints.reject_for_app
     app = web.Application(middlewares=build_middlewares(service, _PUBLIC_ROUTES))
     for paths, handler in (
         (_model_paths("/infer"), endpoints.infer),

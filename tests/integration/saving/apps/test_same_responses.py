@@ -12,6 +12,7 @@ import pytest
 import requests
 from urllib3 import encode_multipart_formdata
 
+from support.browser import Browser, find_chromium
 from support.saving import sum_metric
 from support.seeds import read_seed
 from support.web_apps import BODIES, serve_own_app, serve_saved_app
@@ -184,3 +185,12 @@ def test_own_routes_are_on_other_ports_and_take_no_records(servers):
     assert requests.get(f"{ours.ui_url}/v2/ensemble/status", timeout=60).json()["is_app"]
     record = requests.post(f"{ours.ui_url}/v1/models/saved:predict", json={"instances": BODIES[:1]}, timeout=60)
     assert record.status_code == 403
+
+
+@pytest.mark.browser
+@pytest.mark.parametrize("service", ["flask"], indirect=True)
+def test_web_ui_shows_the_traffic_and_no_form(servers, tmp_path):
+    with Browser(find_chromium(), tmp_path) as browser:
+        browser.open(f"{servers[1].ui_url}/")
+        browser.shows("Traffic")
+        assert not browser.run("document.getElementById('try').checkVisibility()")
