@@ -42,6 +42,7 @@ from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.running.user_state import preserve_changing_state, preserve_user_state
 from ensemblectl.saving.tensors.limits import describe_columns, list_limits
 from ensemblectl.saving.tensors.padding import describe_paddings
+from ensemblectl.saving.tensors.signature import Signature
 from ensemblectl.saving.writing.background import write_background
 from ensemblectl.saving.writing.direct.rewrite import drop_transform
 from ensemblectl.saving.writing.folder import MANIFEST, ORIGINALS, draft_folder
@@ -141,10 +142,7 @@ def _write_folder(
     restart_cause = find_restart_cause(destination, draft, warnings)
     pods_can_switch = has_update_reserve(destination)
     warnings += plain.prober.list_warnings()
-    has_models = plain.definition.predict is None or bool(observation.originals)
-    if has_models:
-        takes_any_rows = signature.results is not None and not signature.is_batched and (draft / ORIGINALS).exists()
-        warnings += list_limits(signature, has_originals=takes_any_rows or bool(observation.originals))
+    warnings += _list_member_limits(observation, signature, draft)
     warnings += describe_columns(signature)
 
     # The server is compared with the stored results, and those with the user's own. The sum bounds the whole.
@@ -180,6 +178,13 @@ def _write_folder(
         state=workspace.ledger.state,
         record_limit=_explain_record_limit(workspace, observation, cases),
     )
+
+
+def _list_member_limits(observation: Observation, signature: Signature, draft: Path) -> list[str]:
+    if observation.plain.definition.predict is not None:
+        return list_limits(signature, has_originals=True) if observation.originals else []
+    takes_any_rows = signature.results is not None and not signature.is_batched
+    return list_limits(signature, has_originals=takes_any_rows and (draft / ORIGINALS).exists())
 
 
 def _list_estimators(
