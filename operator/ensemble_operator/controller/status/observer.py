@@ -326,7 +326,7 @@ def _read_cells(stats: dict[str, Any]) -> dict[str, dict[str, Any]]:
             member, _, device = cell["name"].partition("@")
             devices.setdefault(member, device)
             fields[cell["name"]] = _read_engines(cell) | _summarize_calls(calls.get(member, {}))
-        names = sorted(name for name in calls if name not in devices and calls[name])
+        names = sorted(filter(calls.get, calls.keys() - devices.keys()))
         if names:
             estimators = [{"name": name[:_MAX_NAME_LENGTH], **_summarize_calls(calls[name])} for name in names]
             fields[f"@{min(devices.values())}"] = {"estimators": estimators[:MAX_MEMBERS]}
