@@ -131,7 +131,9 @@ def save(
         data = _read_records(data, is_batched=batched)
         models = {} if members is None and predict is not None else members
         arguments = read_arguments(models, last_function, data, predict=predict, batched=batched)
-        definition = replace(arguments.definition, has_postprocess=postprocess is not None)
+        definition = replace(
+            arguments.definition, has_postprocess=postprocess is not None, allows_engines=members != {}
+        )
         has_weighting = combine is None and predict is None
         names = [model.name for model in definition.models]
         weighting = read_weighting(rule, weights, names) if has_weighting else None

@@ -79,8 +79,6 @@ class Observation:
     """See `SaveReport.calls`."""
     planned_models: Collection[str] = ()
     """Those that have a member, and none of whose calls has met an obstacle."""
-    allows_engines: bool = True
-    """False if the user wants no member, and so no engine in the workers either."""
     has_list_records: bool = False
     """Whether each record of `data` was a bare list."""
     gpu: GpuNeeds | None = None

@@ -237,9 +237,8 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str]) -> 
         varying=reference.varying,
         reason=_explain_no_members(request.members, has_models=bool(models)),
         wrappers=members.keys() & copy.wrappers,
-        allows_engines=list(request.members) != [NO_MEMBER],
     )
-    definition = replace(arguments.definition, project=project)
+    definition = replace(arguments.definition, project=project, allows_engines=list(request.members) != [NO_MEMBER])
     arguments = replace(
         arguments,
         definition=definition,

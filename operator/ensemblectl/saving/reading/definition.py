@@ -147,6 +147,8 @@ class Definition:
     """Set if `combine` calls the function of a project."""
     varying: VaryingKeys = ()
     """The parts of the result of `predict` that are not compared."""
+    allows_engines: bool = True
+    """False after `--member none` or `members={}`. Without `members`, a `predict` still has its estimators' engines."""
 
     @property
     def takes_frames(self) -> bool:

@@ -74,5 +74,3 @@ class ImportedProject:
     """Why no call is planned, if it has no members."""
     wrappers: Collection[str] = ()
     """The members that have networks within them, which are tried instead if none of their own calls is planned."""
-    allows_engines: bool = True
-    """False after `--member none`."""

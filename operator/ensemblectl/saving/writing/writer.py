@@ -78,7 +78,7 @@ class FolderWriter:
         if definition.project is not None:
             files |= write_project_files(definition.project, self.folder)
         spec = build_spec(self.signature, self.observation.rule, members, files, self.folder)
-        if not self.observation.allows_engines:
+        if not definition.allows_engines:
             spec["disableEngines"] = True
         if self.signature.has_transform:
             spec["transforms"][0]["options"] |= self._describe_program()

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+import ensemblectl
 from support.projects import Project
-from support.saving import allow_rounding, predict_concurrently, serve, sum_metric, wait_for_engines
+from support.saving import allow_rounding, predict_concurrently, read_spec, serve, sum_metric, wait_for_engines
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -72,3 +73,14 @@ def test_member_none_leaves_every_estimator_in_its_library(project, tmp_path):
         predict_concurrently(url, RECORDS * 5)
         assert predict_concurrently(url, [{"text": "handlers"}] * 8) == [["method", "method"]] * 8
         assert sum_metric(url, CALLS) == 0
+
+
+def test_live_function_keeps_its_engines_unless_its_members_are_empty(tmp_path):
+    def save(**arguments):
+        report = ensemblectl.save(
+            tmp_path / "saved", predict=lambda record: len(record["text"]), data=RECORDS, verify=False, **arguments
+        )
+        return read_spec(report.manifest)
+
+    assert save(members={})["disableEngines"]
+    assert "disableEngines" not in save()

@@ -107,11 +107,9 @@ def _plan_function(
                 return devices.place_on_cpus(observation, use, allows_gpus=workspace.allows_gpus)
 
     observation = _observe(workspace, devices.describe_program(definition, use), expected, recording)
-    allows_engines = bool(definition.models) if definition.project is None else definition.project.allows_engines
-    observation = replace(observation, allows_engines=allows_engines)
     if kept_use is not None:
         return devices.place_on_gpus(observation, kept_use, reason)
-    may_have_estimators = allows_engines and "sklearn.base" in sys.modules  # see `SaveReport.estimators`
+    may_have_estimators = definition.allows_engines and "sklearn.base" in sys.modules  # see `SaveReport.estimators`
     outcome = "no model has a member" if may_have_estimators else "every model runs as it is"
     observation = replace(observation, calls={_WHOLE: f"{outcome}, because {reason}"})
     return devices.place_on_cpus(observation, use, allows_gpus=workspace.allows_gpus)
