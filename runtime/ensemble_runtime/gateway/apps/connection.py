@@ -213,7 +213,6 @@ class AppConnection(asyncio.Protocol):
         lines = [b"%b %b HTTP/%b" % (self._parser.get_method(), self._target, version)]
         lines += [b"%b: %b" % header for header in self._headers if header[0] != b"upgrade"]
         self._parser = httptools.HttpRequestParser(self)
-        self._last_call = None
         self.data_received(b"\r\n".join([*lines, b"", rest]))
 
     def _handle_parser_error(self, error: httptools.HttpParserError) -> None:
@@ -245,7 +244,8 @@ class AppConnection(asyncio.Protocol):
         """Give the oldest request its turn, and read only while the next bytes can be used."""
         if self._is_lingering or self._transport.is_closing():
             return
-        if self._calls and (not self._is_stalled or self._calls[0].error is not None):
+        # While the client does not read, only a response that has begun may end. Further ones would pile up.
+        if self._calls and (not self._is_stalled or self._has_begun):
             call = self._calls[0]
             if self._expects_continue and call is self._receiving and call.error is None:
                 self._expects_continue = False
@@ -253,9 +253,13 @@ class AppConnection(asyncio.Protocol):
             call.take_turn()
         waits_for_memory = self._receiving is not None and self._receiving.pending_bytes > 0
         must_pause = waits_for_memory or len(self._calls) > 1
-        if must_pause != self._is_paused and not self._transport.is_closing():
-            self._is_paused = must_pause
-            self._transport.pause_reading() if must_pause else self._transport.resume_reading()
+        if must_pause == self._is_paused or self._transport.is_closing():
+            return
+        self._is_paused = must_pause
+        if must_pause:
+            self._transport.pause_reading()
+        else:
+            self._transport.resume_reading()
 
     def write_piece(self, piece: Responded, resume: Callable[[], None]) -> None:
         """See `call.Client`."""
