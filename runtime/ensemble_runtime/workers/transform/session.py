@@ -30,6 +30,7 @@ from ensemble_runtime.shm.transform_channel import (
     FrameDecoder,
     Merge,
     Reply,
+    Responded,
     Shapes,
     encode_frame,
 )
@@ -101,6 +102,11 @@ class WorkerSession:
             self.publish_cpu_time()
             self._write_frame([*self._held, *replies])
             self._held.clear()
+
+    def send_piece(self, piece: Responded) -> None:
+        """Like `send`, without reading the CPU time, which takes a system call."""
+        with self._send_lock:
+            self._write_frame([piece])
 
     def _write_frame(self, replies: Sequence[Reply]) -> None:
         for piece in encode_frame(replies):

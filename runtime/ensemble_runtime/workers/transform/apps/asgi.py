@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
@@ -27,6 +28,8 @@ from ensemble_runtime.workers.transform.session import WorkerSession
 
 _HELD_TASKS = 2**13
 """A handler may only be waiting for another service, so `serving.queueRequests` is the limit that counts."""
+_LOAD_SECONDS = 0.1
+_BUSY_SHARE = 0.5
 
 
 class _AsgiExchange(Exchange):
@@ -57,11 +60,11 @@ class _AsgiExchange(Exchange):
             return
         for piece in self.split(message.get("body", b""), has_more=message.get("more_body", False)):
             if piece.is_last:
-                self._session.send(piece)
+                self._session.send_piece(piece)
                 self.wake()
             else:
                 self.may_continue = asyncio.get_running_loop().create_future()
-                self._session.send(piece)
+                self._session.send_piece(piece)
                 await self.may_continue
 
     def wake(self) -> None:
@@ -97,8 +100,22 @@ class AsgiRunner(AppRunner):
         self._record_thread = ThreadPoolExecutor(1, "records")
 
     def _publish_pace(self) -> None:
-        super()._publish_pace()
         self._table.held_tasks[self._worker] = _HELD_TASKS
+        self._table.task_records[self._worker] = 1
+
+    async def _publish_load(self) -> None:
+        """Publish the CPU time of a request while the worker is busy. Otherwise its requests are no backlog."""
+        table = self._table
+        while True:
+            nanoseconds = table.cpu_nanoseconds[self._worker]
+            requests = table.items[self._worker]
+            started = time.monotonic_ns()
+            await asyncio.sleep(_LOAD_SECONDS)
+            self._session.publish_cpu_time()
+            nanoseconds = table.cpu_nanoseconds[self._worker] - nanoseconds
+            requests = table.items[self._worker] - requests
+            is_busy = requests > 0 and nanoseconds > _BUSY_SHARE * (time.monotonic_ns() - started)
+            table.task_nanoseconds[self._worker] = nanoseconds // requests if is_busy else 0
 
     def serve(self) -> None:
         """See `RecordRunner.serve`."""
@@ -115,9 +132,11 @@ class AsgiRunner(AppRunner):
         else:
             self._loop.add_reader(self._session.fileno(), self._read_in_loop)
             os.set_blocking(self._session.fileno(), True)  # uvloop has changed that, but all threads send on it
+        publishing = self._loop.create_task(self._publish_load())
         try:
             await self._stopped
         finally:
+            publishing.cancel()
             self._loop.remove_reader(self._session.fileno())
             for exchange, _ in self._running.values():
                 exchange.is_dropped = True

@@ -88,7 +88,7 @@ class WsgiRunner(AppRunner):
 
     def _write(self, exchange: Exchange, body: bytes, *, has_more: bool = True) -> None:
         for piece in exchange.split(body, has_more=has_more):
-            self._session.send(piece)
+            self._session.send_piece(piece)
             if not piece.is_last:
                 self._wait_for_client(exchange)
 
