@@ -3,7 +3,7 @@
 Such a request is one task, and all that holds for a record holds for it. Three things differ:
 
 - Its worker sends one piece of the response, and waits until the client can take the next. The timeout starts again
-  with each piece, so a stream lasts for as long as it moves.
+  with each piece, so a stream lasts for as long as it moves, and its version is current.
 - A request that ends early is dropped, so that the app sees a disconnect. A worker is hung only if it sends nothing.
 - A call of cells belongs to the worker, because an ASGI worker has many requests, and any thread may call a model. It
   borrows the version and the deadline of one of them. If it fails, the model's own method computes it.
@@ -82,7 +82,8 @@ class AppScheduler(RecordScheduler):
             self._resume(task)
             return
         assert job.lease.on_piece is not None
-        job.arrival = worker.replied_at
+        if job.pipeline is self.current_pipeline:  # an endless stream would keep a retired version, and block the next
+            job.arrival = worker.replied_at
         job.lease.on_piece(piece, partial(self._resume, task))
         if piece.is_last and not self._has_ended(task):
             self._end_job(job, COMPLETE if job.lease.records else _NO_RECORD)

@@ -77,7 +77,6 @@ class TransformDispatcher:
         """Receives each filled lease of a row pipeline before it is submitted."""
         self.on_answered: Callable[[ItemLease], None] | None = None
         """Receives the lease of each request of a client that has succeeded."""
-        self._current: Pipeline[RowLease] | None = None
         self._is_batched = is_batched(config.transforms or ())
         self._max_requests = config.serving.queue_requests
         self._budget = BUDGET_BODIES * (config.serving.max_body_mib << 20)
@@ -101,13 +100,14 @@ class TransformDispatcher:
 
     def wrap(self, rows: Pipeline[RowLease], worker_set: int = 0) -> ItemPipeline:
         """Return the pipeline for items whose rows go to the row pipeline of the version that is now current."""
-        self._current = rows
+        for scheduler in self.schedulers:
+            scheduler.current_pipeline = rows
         return ItemPipeline(self, rows, worker_set)
 
     def has_earlier_requests(self) -> bool:
         """Return whether a request may still submit rows to an earlier version, although it may hold none now."""
         for scheduler in self.schedulers:
-            if any(job.pipeline is not self._current for job in scheduler.jobs.values()):
+            if any(job.pipeline is not scheduler.current_pipeline for job in scheduler.jobs.values()):
                 return True
         return False
 

@@ -72,6 +72,8 @@ class TaskScheduler(ABC):
         config = arena.config
         self.jobs: dict[ItemLease, Job] = {}
         """The requests that have no outcome yet."""
+        self.current_pipeline: Pipeline[RowLease] | None = None
+        """The row pipeline of the gateway's current version, whichever workers that has."""
         self._table = arena.transforms
         self._has_categories = arena.gateway_tables.unknown_categories.is_used
         self._loop = loop

@@ -6,6 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import requests
 
 import ensemblectl
 from ensemblectl.saving.errors import SaveError
@@ -188,6 +189,7 @@ def test_analysis_passes_a_retraining_and_rejects_a_wrong_one_without_a_failed_r
     with serve_saved_app(folder, "--watch") as server, ThreadPoolExecutor(2) as clients:
         first = server.post("/predict", json=BODIES[15]).json()["risk"]
         sending = [clients.submit(send_until_stopped, server) for _ in range(2)]
+        endless = server.get("/stream?count=1000000&pause=0.1", stream=True) if framework == "fastapi" else None
         try:
             assert save(1.005).restart_cause == ""
             wait_for(lambda: "revision 2 is serving" in server.log.read_text(), "the update", seconds=400)
@@ -197,5 +199,8 @@ def test_analysis_passes_a_retraining_and_rejects_a_wrong_one_without_a_failed_r
             wait_for(lambda: "revision 3 is rejected" in server.log.read_text(), "the analysis", seconds=400)
         finally:
             stop.set()
+        if endless is not None:  # it would have kept the first version, and with it the workers of the third
+            with pytest.raises(requests.exceptions.ChunkedEncodingError):
+                endless.content  # noqa: B018
         assert [future.result() for future in sending] == [{200}, {200}]
         assert server.post("/predict", json=BODIES[15]).json()["risk"] == second
