@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import http.client
+import itertools
+import json
 import shutil
 import sys
 from collections.abc import Iterator
@@ -21,6 +24,7 @@ from support.retrained import Trainings, read_week, train_week
 from support.stores import RunningStore
 from support.testbed import images
 from support.testbed.cluster import Cluster
+from support.testbed.load import Load, Rows
 from support.testbed.machines import Machines
 from support.testbed.pushed import Pushed, Release
 
@@ -187,13 +191,33 @@ WEB_APP = """
     from infer import predict
 
     def app(environ, start_response):
-        if environ["PATH_INFO"] != "/score":  # also those of the probes
+        if environ["PATH_INFO"] not in ("/price", "/prices"):  # also those of the probes
             start_response("500 No Such Route", [("Content-Type", "text/plain")])
             return [b"the app's own error"]
-        records = json.load(environ["wsgi.input"])["instances"]
+        body = json.load(environ["wsgi.input"])
+        if environ["PATH_INFO"] == "/price":
+            result = predict(body)
+        else:
+            result = {"predictions": [predict(record)["price"] for record in body["instances"]]}
         start_response("200 OK", [("Content-Type", "application/json")])
-        return [json.dumps({"predictions": [predict(record)["price"] for record in records]}).encode()]
+        return [json.dumps(result).encode()]
 """
+
+
+class PriceLoad(Load):
+    """Posts one of some records in each request, and accepts the price of any of some versions."""
+
+    def __init__(self, url: str, records: list[dict[str, float]], versions: list[list[float]]) -> None:
+        super().__init__(url, lambda *_: False, clients=2, per_second=10, timeout=60)
+        self._cases = itertools.cycle(zip(records, zip(*versions, strict=True), strict=True))
+
+    def _send(self, connection: http.client.HTTPConnection, rows: Rows) -> str | None:
+        record, prices = next(self._cases)
+        connection.request("POST", "/price", json.dumps(record), {"Content-Type": "application/json"})
+        response = connection.getresponse()
+        body = response.read()
+        is_correct = response.status == 200 and np.isclose(json.loads(body)["price"], prices).any()
+        return None if is_correct else f"{response.status}: {body[:500]!r}"
 
 
 @pytest.mark.usefixtures("custom_code")
@@ -201,20 +225,26 @@ def test_web_app_goes_from_its_source_to_pods_and_is_retrained_and_rolled_back(
     cluster: Cluster, room: str, bucket: RunningStore, tmp_path: Path
 ) -> None:
     workspace = Workspace(Path(sys.executable).with_name("ensemblectl"), tmp_path / "rent")
-    records = [{"x": row / 7} for row in range(8)]
-    with Pushed(cluster, room, "rent", workspace, path="/score") as ensemble:
+    records = [{"x": row / 7} for row in range(RECORDS)]
+    prices = []
+    with Pushed(cluster, room, "rent", workspace, path="/prices") as ensemble:
 
         def push(slope: float, rollout: dict[str, object]) -> Release:
             project = write_scaled_project(tmp_path / "project", slope)
-            prices = [result["price"] for result in project.predict(records)]
+            expected = [result["price"] for result in project.predict(records)]
+            prices.append(expected)
             project.write({"web.py": WEB_APP})
-            bodies = [{"instances": records[:count]} for count in range(1, 9)]
             settings = {"spec": {"devices": {"kinds": ["CPU"], "max": 1}, "rollout": rollout}}
             ensemblectl.save(
-                workspace.folder, app="web:app", path="/score", data=bodies, project=project.root, manifest=settings
+                workspace.folder,
+                app="web:app",
+                path="/price",
+                data=records[:8],
+                project=project.root,
+                manifest=settings,
             )
             manifest = ensemble.push(bucket, "--image", images.RUNTIME)
-            return Release(manifest, lambda predictions: np.allclose(predictions, prices))
+            return Release(manifest, lambda predictions: np.allclose(predictions, expected))
 
         first, good, bad = (push(slope, {"analysis": {"minRows": 50}}) for slope in (2.0, 2.02, -30.0))
         in_new_pods = push(3.0, {"analysis": None, "inPlace": False})
@@ -224,17 +254,17 @@ def test_web_app_goes_from_its_source_to_pods_and_is_retrained_and_rolled_back(
         response = requests.get(f"{ensemble.url}/v2/health/ready", timeout=60)
         assert (response.status_code, response.text) == (500, "the app's own error")
 
-        with ensemble.send_load(records, [first, good]):
+        with PriceLoad(ensemble.url, records, [prices[0], prices[1], prices[3]]) as load:
             ensemble.deploy(good, records)
-        rollout = ensemble.space.status("rent")["rollout"]
-        assert (rollout["method"], rollout["analysis"]["outcome"]) == ("InPlace", "Passed")
+            rollout = ensemble.space.status("rent")["rollout"]
+            assert (rollout["method"], rollout["analysis"]["outcome"]) == ("InPlace", "Passed")
 
-        with ensemble.send_load(records, [good]):
             ensemble.apply(bad)
             ensemble.space.wait("rent", "Stalled", "True", 600)
-        assert ensemble.space.status("rent")["rollout"]["phase"] == "RolledBack"
-        assert list_containers(ensemble) == containers
+            assert ensemble.space.status("rent")["rollout"]["phase"] == "RolledBack"
+            assert list_containers(ensemble) == containers
 
-        with ensemble.send_load(records, [good, in_new_pods]):
             ensemble.deploy(in_new_pods, records)
+            load.more(4)
+        assert not load.failures, load.summary()
         assert list_containers(ensemble).isdisjoint(containers)
