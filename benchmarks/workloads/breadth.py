@@ -61,6 +61,7 @@ from benchmarks.workloads.breadth_projects import PROJECT_WORKLOADS
 ALL_WORKLOADS: Sequence[Workload | FunctionWorkload] = (*WORKLOADS, *FUNCTION_WORKLOADS, *PROJECT_WORKLOADS)
 WARM_SECONDS = 2
 TRIAL_SECONDS = 1.5
+LONG_TRIAL_SECONDS = 5
 TRIAL_WARM_SECONDS = 0.5
 SAMPLE_ROWS = 200
 CHECKED_RECORDS = 16
@@ -300,13 +301,21 @@ def measure_peer(mosec: Running, seconds: float, warm_seconds: float = WARM_SECO
     return load
 
 
+def try_peer(mosec: Running) -> float:
+    """Return the rate of a short run, or of a longer one if no batch has ended within that."""
+    try:
+        return measure_peer(mosec, TRIAL_SECONDS, TRIAL_WARM_SECONDS).per_second
+    except FailedRequestsError:
+        return measure_peer(mosec, LONG_TRIAL_SECONDS, TRIAL_WARM_SECONDS).per_second
+
+
 def start_best_peer(case: Case, installation: Mapping[str, str], servers: ExitStack) -> tuple[Peer, Running]:
     """Start each configuration of mosec, and keep the fastest."""
     running = {}
     rates = {}
     for peer in list_peers(case.connections):
         running[peer] = servers.enter_context(serve_with_mosec(case, peer, installation))
-        rates[peer] = measure_peer(running[peer], TRIAL_SECONDS, TRIAL_WARM_SECONDS).per_second
+        rates[peer] = try_peer(running[peer])
         progress(f"{case.name}: mosec with {peer.processes} x {peer.batch} serves {rates[peer]:.0f} requests/s")
     best = max(rates, key=rates.__getitem__)
     for peer in running.keys() - {best}:
