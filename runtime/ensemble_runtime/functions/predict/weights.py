@@ -97,7 +97,8 @@ class Weights:
 
 def _list_versioned(tensors: Sequence[Any], *, excluded: Sequence[Any]) -> list[Any]:
     excluded_ids = set(map(id, excluded))
-    return [tensor for tensor in tensors if not tensor.is_inference() and id(tensor) not in excluded_ids]
+    versioned = [tensor for tensor in tensors if not tensor.is_inference()]
+    return [tensor for tensor in versioned if id(tensor) not in excluded_ids]
 
 
 def _divide_tensors(tensors: Sequence[Any], *, compares_all: bool) -> tuple[list[Any], list[WatchedStorage]]:
