@@ -19,7 +19,7 @@ from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.explanation import list_explained_columns
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.config.transforms.spec import can_return_members, name_record_results
+from ensemble_runtime.config.transforms.spec import can_return_members, find_app_options, name_record_results
 from ensemble_runtime.errors import DataError
 from ensemblectl.errors import ServerRefusedError, ServerUnreachableError
 from ensemblectl.manifest_file import read_manifest
@@ -33,6 +33,7 @@ RETRY_STATUSES = frozenset((HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNA
 HEADER_LENGTH = "Inference-Header-Content-Length"
 
 _TIMEOUT_SECONDS = 10.0
+_APP_REMEDY = "send its own requests with curl or an HTTP load generator, or pass its manifest to `predict` or `score`"
 
 
 @dataclass(frozen=True)
@@ -410,7 +411,16 @@ def _split_url(url: str) -> tuple[str, str | None]:
 
 
 def _only_model(base: str) -> str:
-    models = get_json(base, "/v2/models").get("models", [])
+    status, body = _send(base, "/v2/models")
+    if status == HTTPStatus.UNAUTHORIZED or status in RETRY_STATUSES:
+        raise ServerRefusedError(f"GET {base}/v2/models: {format_http_error(status, body)}")
+    try:
+        models = json.loads(body)["models"]
+    except (ValueError, LookupError, TypeError):  # a web app owns every path of its port
+        raise ServerRefusedError(
+            f"{base} lists no models (GET /v2/models: {status}); for a saved web app, {_APP_REMEDY}; "
+            f"for another inference server, name a model: {base}/v2/models/NAME"
+        ) from None
     if len(models) != 1:
         raise ServerRefusedError(f"{base} serves {', '.join(models) or 'nothing'}; name one: {base}/v2/models/NAME")
     return str(models[0])
@@ -446,6 +456,8 @@ def resolve_server(address: str, port: int) -> ServedModel:
     if not Path(address).exists():
         raise DataError(f"got '{address}', expected http://HOST:PORT or a manifest file; there is no such file")
     ensemble = read_manifest(Path(address)).ensemble
+    if find_app_options(ensemble.spec) is not None:
+        raise DataError(f"'{ensemble.metadata.name}' is a web app; {_APP_REMEDY}")
     scheme = "http" if ensemble.spec.serving.tls is None else "https"
     server = discover_model(f"{scheme}://127.0.0.1:{port}", ensemble.metadata.name)
     return restore_examples(server, ensemble.spec)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import glob
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.config.transforms.spec import find_app_options
 from ensemble_runtime.errors import DataError
 from ensemblectl.client.explanations import (
     Explanations,
@@ -43,6 +44,7 @@ from ensemblectl.data.images import ImageFolder
 from ensemblectl.data.inputs import FILE_IDS_MESSAGE, DataOptions, read_identified_inputs, read_inputs
 from ensemblectl.data.items import list_items, list_table_items, to_file_inputs
 from ensemblectl.data.sources import Source
+from ensemblectl.manifest_file import read_manifest
 from ensemblectl.messages import format_names, progress, warn
 from ensemblectl.predict.destination import ResultDestination
 
@@ -118,7 +120,24 @@ def predict_file(address: str, port: int, data: Path, options: PredictOptions) -
     """
     if data != STDIN and not data.exists() and not glob.has_magic(str(data)):
         raise DataError(f"{data}: No such file or directory")
-    server = resolve_server(address, port)
+    with _provide_server(address, port) as server:
+        return _predict_data(server, data, options)
+
+
+@contextmanager
+def _provide_server(address: str, port: int) -> Iterator[ServedModel]:
+    """A running web app takes no records, so its manifest gets a server of its own."""
+    is_manifest = "://" not in address and Path(address).exists()
+    if not is_manifest or find_app_options(read_manifest(Path(address)).ensemble.spec) is None:
+        yield resolve_server(address, port)
+        return
+    from ensemblectl.local.private_server import OfflineServer, read_offline_manifest  # a client needs no planner
+
+    with closing(OfflineServer(read_offline_manifest(Path(address)), ())) as server:
+        yield server.model
+
+
+def _predict_data(server: ServedModel, data: Path, options: PredictOptions) -> Predictions:
     if options.explain is not None:
         require_explanations(server)
     if options.id_column in server.outputs:
