@@ -16,7 +16,7 @@ from ensemblectl.saving.project.apps import list_header_variables
 from ensemblectl.saving.project.files import summary
 from ensemblectl.saving.project.files.archive import ArchiveWriter, StoredProject
 from ensemblectl.saving.project.files.elsewhere import Elsewhere, Scope, find_elsewhere, list_named_repositories
-from ensemblectl.saving.project.files.environment import select_locations, select_variables
+from ensemblectl.saving.project.files.environment import list_path_variables, select_locations, select_variables
 from ensemblectl.saving.project.files.in_place import InPlacePaths
 from ensemblectl.saving.project.files.secret_files import remove_secret_files
 from ensemblectl.saving.project.files.selection import Patterns, Usage, select_files
@@ -79,6 +79,7 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
     locations = select_locations(environment, roots, Path.home())
     others = {name: value for name, value in environment.items() if locations.get(name) is None}
     named = {*mentions.list_variables(others), *list_header_variables(request.entry.app)}
+    named |= list_path_variables(others, Path(survey.entry.working_folder), read)
     variables = select_variables(others, {*accesses.variables, *named, *dotenv}, roots)
     written_outside = filter(Path.is_absolute, map(Path, paths.written))  # a rehearsal writes these into its copy
     index = ProjectIndex(

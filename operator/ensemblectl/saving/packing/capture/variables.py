@@ -33,7 +33,8 @@ def classify_variables(values: Mapping[str, str]) -> Variables:
     for name, value in sorted(values.items()):
         if is_process_variable(name):
             continue
-        is_path = value.startswith("/") and os.path.exists(os.path.dirname(value))  # noqa: PTH110, PTH120 - any text
+        path = value.removeprefix("file://")
+        is_path = path.startswith("/") and os.path.exists(os.path.dirname(path))  # noqa: PTH110, PTH120 - any text
         if not value or is_harmless(name, value) or (is_path and not has_sensitive_name(name)):
             defaults[name] = value
         else:

@@ -44,12 +44,20 @@ def select_variables(environment: Mapping[str, str], read: Collection[str], root
     """Return the variables that the project's own code reads, and those that name its stored files."""
     values = {}
     for name, value in environment.items():
-        if name in read or name in _LIBRARY_VARIABLES or any(map(_to_path(value).is_relative_to, roots)):
+        path = _to_path(value.removeprefix("file://"))
+        if name in read or name in _LIBRARY_VARIABLES or any(map(path.is_relative_to, roots)):
             values[name] = value
     variables = classify_variables(values)
     if any(f"/{HUB_REPOSITORY_PREFIX}" in str(root) for root in roots):
         return replace(variables, defaults={**variables.defaults, "HF_HUB_OFFLINE": "1"})
     return variables
+
+
+def list_path_variables(environment: Mapping[str, str], folder: PurePath, read: Collection[PurePath]) -> set[str]:
+    """Return the variables that lead from a folder to a file that was read, which a library may have found that way."""
+    files = [path for path in read if folder in path.parents and path.suffix not in (".py", ".pyc")]
+    used = {path for file in files for path in (file, *file.parents) if folder in path.parents}
+    return {name for name, value in environment.items() if folder / _to_path(value) in used}
 
 
 def _to_path(value: str) -> PurePath:
