@@ -65,16 +65,18 @@ class SaveReport:
     """The reason, if `records` is below `total_records`."""
     pods_can_switch: bool = False
     """Whether the earlier version's manifest gives its pods the memory and the sidecars for a switch in place."""
+    is_app: bool = False
+    """Whether the project is a web app."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())
         lines = [f"saved {self.manifest} (members: {formats})", self._describe_check()]
         if self.side_effect is not None:
             runs = ", and each record of `data` at most twice" if self.has_outside_effects else ""
-            lines.append(
-                f"{self.side_effect}, so no synthetic record has run{runs}; the functions run only for a client's "
-                "record, and no server checks them"
-            )
+            outcome = "the functions run only for a client's record, and no server checks them"
+            if self.is_app:
+                outcome = "a server calls the app only for a client's request, and checks only its members"
+            lines.append(f"{self.side_effect}, so no synthetic record has run{runs}; {outcome}")
         if self.state is not None:
             lines.append(
                 f"a replica has one worker, because {self.state}; if each worker may have its own state, set "

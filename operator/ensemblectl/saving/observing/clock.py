@@ -45,7 +45,9 @@ def find_clock_use(plain: PlainEnsemble, signature: Signature, runs: Sequence[Ru
             members.append(model.member)
             steps.append(f"member '{model.name}'")
     has_dated_results = _is_dated(plain, definition.combine, partial(_combine, plain), runs)
-    if has_dated_results:
+    if has_dated_results and definition.is_app:
+        warnings.append("the app or a library reads the clock, so a replica only warns if a stored response changes")
+    elif has_dated_results:
         steps.append(f"function '{definition.last_function}'")
 
     for step in steps:

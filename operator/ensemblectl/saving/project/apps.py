@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -69,6 +70,13 @@ def read_app_options(path: str | None, headers: Mapping[str, str]) -> AppOptions
 def list_header_variables(options: AppOptions | None) -> list[str]:
     """Return the environment variables that the headers name."""
     return [] if options is None else _VARIABLE.findall(" ".join(options.headers.values()))
+
+
+def check_header_variables(options: AppOptions | None) -> None:
+    """Raise `SaveError` if the headers name a variable that is not set. The app's import may have loaded a `.env`."""
+    for name in list_header_variables(options):
+        if name not in os.environ:
+            raise SaveError(f"--header: the environment variable {name} is not set; export it")
 
 
 def read_bodies(path: Path, options: AppOptions) -> DataFiles:

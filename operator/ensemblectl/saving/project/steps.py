@@ -65,7 +65,7 @@ def save_project(request: Request, survey: Survey) -> SaveReport:
             error.args = ("\n".join([str(error), *_list_hints(files)]),)
             raise
     warnings = [*survey.file_arguments.describe_guesses(), *files.warnings, *report.warnings]
-    return replace(report, project=files.lines, warnings=warnings)
+    return replace(report, project=files.lines, warnings=warnings, is_app=request.entry.app is not None)
 
 
 def _check_request(request: Request) -> None:

@@ -28,18 +28,12 @@ from ensemble_runtime.functions.project.index import Entry
 from ensemble_runtime.functions.signatures import unwrap_function
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
-from ensemblectl.saving.observing.predict.reference import (
-    SUBJECT,
-    Reference,
-    repeat_records,
-    run_first_pass,
-    run_watched,
-)
-from ensemblectl.saving.observing.predict.results import compute_results
+from ensemblectl.saving.observing.predict.reference import Reference, repeat_records, run_first_pass, run_watched
+from ensemblectl.saving.observing.predict.results import compute_results, name_program
 from ensemblectl.saving.packing.distributions.installed import read_installation
 from ensemblectl.saving.packing.user_code import is_user_module, is_user_source, select_installed
 from ensemblectl.saving.progress import Progress
-from ensemblectl.saving.project.apps import suggest_app
+from ensemblectl.saving.project.apps import check_header_variables, suggest_app
 from ensemblectl.saving.project.files.access import AccessRecorder
 from ensemblectl.saving.project.files.changes import FileChanges
 from ensemblectl.saving.project.messages import Request, Survey
@@ -71,6 +65,7 @@ def survey_project(request: Request) -> Survey:
     progress.show(f"importing {request.entry}", is_slow=True)
     with recorder.record():
         _import(request.entry, _CallCounter(recorder).cover_call)
+    check_header_variables(request.entry.app)
     lifetime.find_files()
     changes = FileChanges(recorder.accesses, request.ledger.watch)
     file_arguments, arguments = _choose_file_arguments(request, recorder)
@@ -118,13 +113,13 @@ def _run_sample(
     """Return the reference, and `Survey.rewritten`."""
     definition, ledger = arguments.definition, request.ledger
     sample = arguments.sample if request.surveyed_rows is None else arguments.sample.take(request.surveyed_rows)
-    watch = RepetitionWatch(list_user_modules, ledger, SUBJECT)
+    watch = RepetitionWatch(list_user_modules, ledger, name_program())
     with recorder.record():
         reference = run_first_pass(definition, sample, progress, ledger, watch)
     lifetime.find_files()
     changed = changes.list_changed_files()
     if changed and not ledger.has_side_effects:
-        ledger.side_effect = f"{SUBJECT} writes the file {changed[0].name}"
+        ledger.side_effect = f"{name_program()} writes the file {changed[0].name}"
     elif _has_exit_handlers() and not ledger.has_side_effects:  # one may write what the repetitions have collected
         ledger.side_effect = _EXIT_HANDLER
     if request.surveyed_rows is None:  # otherwise the live function has been repeated
@@ -140,7 +135,7 @@ def _end_program(lifetime: Lifetime, recorder: AccessRecorder, changes: FileChan
     """Stop the program as a server will, to see all that it writes."""
     exclusive_file = lifetime.find_exclusive_file()
     if exclusive_file is not None:
-        ledger.add_state(f"{SUBJECT} holds the file {exclusive_file} open, which no other process may write")
+        ledger.add_state(f"{name_program()} holds the file {exclusive_file} open, which no other process may write")
     with recorder.record(), ledger.watch.observe():
         lifetime.end(_EXIT_SECONDS)
     changed = changes.list_changed_files()

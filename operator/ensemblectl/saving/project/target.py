@@ -25,6 +25,8 @@ def parse_target(target: str, root: Path, app: AppOptions | None = None) -> Entr
     Raises:
         SaveError: The name is malformed, or its file is missing.
     """
+    if app is not None and ":" not in target:  # as for gunicorn, and for the wsgi.py of Django
+        target = f"{target.strip()}:application"
     match = _TARGET.fullmatch(target.strip())
     option = "predict" if app is None else "app"
     if match is None or (app is None and match["arguments"]):

@@ -168,6 +168,11 @@ class Definition:
         return "postprocess" if self.has_postprocess else "combine"
 
     @property
+    def is_app(self) -> bool:
+        """Whether `combine` posts each record to a web app."""
+        return self.project is not None and self.project.app is not None
+
+    @property
     def has_user_code(self) -> bool:
         """Whether the user has passed any function."""
         return self.combine is not None or any(function.function for function in self.functions)

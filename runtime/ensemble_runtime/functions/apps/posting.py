@@ -18,6 +18,8 @@ from ensemble_runtime.transforms.http_requests import HttpRequest
 
 _ADDRESS = ("127.0.0.1", 8000)
 _SHOWN_CHARACTERS = 300
+_MOVED_STATUSES = (301, 307, 308)
+"""The app has not handled the record, as when the path lacks a slash. With 302 or 303, it has."""
 
 
 class AppResponseError(RuntimeError):
@@ -34,6 +36,9 @@ class AppFunction:
     def __call__(self, record: Any) -> Any:
         response = self.app.fetch(self._build_request(record))
         text = _decode_body(response)
+        if response.status in _MOVED_STATUSES:
+            target = response.find_header(b"location")
+            raise AppResponseError(f"POST {self._options.path} is redirected to {target}; pass that as --path")
         if response.status >= 400:
             shown = " ".join(text.split())[:_SHOWN_CHARACTERS]
             raise AppResponseError(f"POST {self._options.path} has got the status {response.status}: {shown}")

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
+import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import pandas
 import pytest
 import requests
 
@@ -100,6 +103,10 @@ VIEWS = """
     async def rank(request: fastapi.Request):
         return await request.json()
 
+    @api.post("/slash/")
+    def slash(record: dict):
+        return record
+
     def django_view(request):
         return request.body
 
@@ -123,7 +130,10 @@ VIEWS = """
         ({"app": "views:web"}, "--app needs --path"),
         ({"app": "views:app", "path": "/rank"}, "views has no `app`; its web apps: web, api"),
         ({"app": "views:count", "path": "/rank"}, "views:count is a int, expected a WSGI or an ASGI app"),
-        ({"app": "views:api", "path": "/score"}, "POST /score has got the status 404"),
+        ({"app": "views", "path": "/rank"}, "views has no `application`; its web apps: web, api"),
+        ({"app": "views:api", "path": "/score"}, "^the app fails .* POST /score has got the status 404"),
+        ({"app": "views:api", "path": "/slash"}, "redirected to http://localhost/slash/; pass that as --path"),
+        ({"app": "views:api", "path": "/rank", "headers": {"Token": "$NO_SUCH_KEY"}}, "NO_SUCH_KEY is not set"),
         (
             {"app": "views:create_app('a', fails=True)", "path": "/"},
             "startup of the app has failed: OSError: no weights",
@@ -162,8 +172,63 @@ def test_side_effect_is_seen_in_the_thread_of_a_handler(tmp_path):
     project.write({"service.py": source})
     project.write_records("bodies.jsonl", BODIES)
     report = save_app(project, tmp_path / "saved", "service:app", "--no-verify")
-    assert "writes the file audit.txt" in report
+    assert "the app writes the file audit.txt" in report
+    assert "function" not in report
+    assert "predict" not in report
     assert read_spec(tmp_path / "saved/ensemble.yaml")["transforms"][0]["options"]["sideEffects"]
+
+
+LIBRARY_APP = """
+    import os, pathlib, time
+
+    scale = float(pathlib.Path(os.environ["SCALE_FOLDER"], "scale.txt").read_text())
+    offset = float(pathlib.Path(os.environ["OFFSET_URI"].removeprefix("file://")).read_text())
+
+    def application(environ, start_response):
+        start_response("200 OK", [("X-Time", str(time.time()))])
+        return [str(scale * float(environ["wsgi.input"].read()) + offset).encode()]
+"""
+
+
+def test_app_of_a_library_finds_its_files_by_the_stored_variables(tmp_path):
+    library = Project(tmp_path / "site-packages")
+    library.write({"scoring_server.py": LIBRARY_APP})
+    project = Project(tmp_path / "project")
+    project.write({"weights/scale.txt": "2", "offset.txt": "1", "rows.txt": "1\n2\n"})
+    locations = {"SCALE_FOLDER": "weights", "OFFSET_URI": (project.root / "offset.txt").as_uri()}
+    project.variables = {"PYTHONPATH": str(library.root), **locations}
+    options = ("--header", "Content-Type: text/plain", "--no-verify")
+    report = save_app(project, tmp_path / "saved", "scoring_server", *options, data="rows.txt")
+    assert "variables with a default in the manifest: OFFSET_URI, SCALE_FOLDER" in report
+    assert "the app or a library reads the clock" in report
+
+    shutil.rmtree(project.root)
+    with serve_saved_app(tmp_path / "saved", variables={"PYTHONPATH": str(library.root)}) as server:
+        assert server.post("/predict", data="5").json() == 11
+
+
+@pytest.mark.parametrize("service", ["flask"], indirect=True)
+def test_commands_take_the_manifest_of_an_app_but_not_its_url(service, tmp_path):
+    manifest = service.folder / "ensemble.yaml"
+
+    def run(*arguments):
+        return service.project.run("-P", "-m", "ensemblectl", *arguments)
+
+    with serve_saved_app(service.folder) as server:
+        expected = [server.post("/predict", json=body).json()["risk"] for body in BODIES]
+        attempts = [("bench", server.url), ("bench", manifest), ("predict", server.url, "--data", "bodies.jsonl")]
+        for arguments in attempts:
+            done = run(*arguments)
+            assert done.returncode != 0
+            (line,) = done.stderr.splitlines()
+            assert "pass its manifest to `predict` or `score`" in line
+
+    predicted = run("predict", manifest, "--data", "bodies.jsonl", "-o", "json")
+    assert json.loads(predicted.stdout)["outputs"]["risk"] == expected
+    scored = run("score", manifest, "--data", "bodies.jsonl", "--out", tmp_path / "scores")
+    assert scored.returncode == 0, scored.stderr
+    assert pandas.read_parquet(tmp_path / "scores")["risk"].tolist() == expected
+    assert run("verify", manifest).returncode == 0
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from ensemble_runtime.config.transforms.functions import GpuNeeds
 from ensemble_runtime.functions.layout import GpuLayout
 from ensemblectl.messages import format_names
 from ensemblectl.saving.observing.observation import Observation
-from ensemblectl.saving.observing.predict.results import compute_results
+from ensemblectl.saving.observing.predict.results import compute_results, name_program
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import Definition, Model
 from ensemblectl.saving.reading.gpu_state import list_other_gpu_libraries, read_tf32_flags
@@ -127,7 +127,7 @@ def place_on_cpus(observation: Observation, use: GpuUse | None, *, allows_gpus: 
     if use is None:
         return replace(observation, warnings=warnings)
     if not allows_gpus:
-        warnings.append("function 'predict' uses a GPU, but runs on CPUs, because `devices.kinds` allows no GPU")
+        warnings.append(f"{name_program()} uses a GPU, but runs on CPUs, because `devices.kinds` allows no GPU")
         return replace(observation, warnings=warnings)
 
     moved = "any call that does not fit its member"
@@ -135,7 +135,7 @@ def place_on_cpus(observation: Observation, use: GpuUse | None, *, allows_gpus: 
         operators = format_names(name for name, _ in use.own_operators.most_common())
         moved = f"its own operators ({operators}; {use.own_values:,} values a record), and {moved},"
     warnings.append(
-        f"function 'predict': {moved} move from the GPU to the CPU; to keep all on the GPU, without batches across "
+        f"{name_program()}: {moved} move from the GPU to the CPU; to keep all on the GPU, without batches across "
         f"records, pass {'no `members`' if observation.plain.definition.project is None else '--member none'}"
     )
     names = format_names(sorted(use.models))

@@ -46,9 +46,6 @@ from ensemblectl.saving.tensors.signature import Signature, derive_signature
 if TYPE_CHECKING:
     from ensemblectl.saving.observing.predict.gpu_use import GpuUse
 
-_WHOLE = "predict"
-"""The name of the only member, if no call is planned."""
-
 
 def observe_predict(
     workspace: Workspace,
@@ -111,8 +108,13 @@ def _plan_function(
         return devices.place_on_gpus(observation, kept_use, reason)
     may_have_estimators = definition.allows_engines and "sklearn.base" in sys.modules  # see `SaveReport.estimators`
     outcome = "no model has a member" if may_have_estimators else "every model runs as it is"
-    observation = replace(observation, calls={_WHOLE: f"{outcome}, because {reason}"})
+    observation = replace(observation, calls={_name_placeholder(definition): f"{outcome}, because {reason}"})
     return devices.place_on_cpus(observation, use, allows_gpus=workspace.allows_gpus)
+
+
+def _name_placeholder(definition: Definition) -> str:
+    """Return the name of the only member, if no call is planned."""
+    return "app" if definition.is_app else "predict"
 
 
 def _reject_wrappers(definition: Definition, causes: Mapping[str, str]) -> None:
@@ -203,14 +205,14 @@ def _plan_members(
     base: Definition, program: ProgramCopy, traces: Sequence[Trace], obstacles: Mapping[str, str]
 ) -> list[PlannedMember]:
     if not program.models:
-        return [plan_placeholder(_WHOLE, len(traces))]
+        return [plan_placeholder(_name_placeholder(base), len(traces))]
     models = {name: model for name, model in program.originals.items() if name not in program.unsuitable}
     members = plan_members(models, [trace.calls for trace in traces])
     unplanned = program.models.keys() - {member.pattern.call.model for member in members}
     _reject_wrappers(base, {name: obstacles.get(name, "its calls fit no member") for name in unplanned})
     if not members:
         causes = [f"'{name}': {obstacle}" for name, obstacle in obstacles.items()]
-        raise SaveError("; ".join(["no call of a model in `members` can be planned", *causes[:1]]))
+        raise SaveError("; ".join(["no call of a model can be planned", *causes[:1]]))
     return members
 
 

@@ -13,7 +13,7 @@ from ensemble_runtime.compare import tolerances
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.observation import SampleBudget
 from ensemblectl.saving.observing.predict import devices, varying
-from ensemblectl.saving.observing.predict.results import compare_results, compute_results
+from ensemblectl.saving.observing.predict.results import compare_results, compute_results, name_program
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import Definition
 from ensemblectl.saving.reading.records.plain_results import Result, VaryingKeys
@@ -23,7 +23,6 @@ from ensemblectl.saving.running.plain import PlainEnsemble
 from ensemblectl.saving.running.repetition import RepetitionWatch
 from ensemblectl.saving.running.user_state import list_functions
 
-SUBJECT = "function 'predict'"
 _MAX_RECORDS = 128
 _MIN_REPEATED_RECORDS = 8
 _FURTHER_RECORDS_SECONDS = 0.25
@@ -54,7 +53,7 @@ def run_reference(definition: Definition, sample: Sample, progress: Progress, le
     Raises:
         SaveError: The function fails.
     """
-    watch = RepetitionWatch(partial(list_functions, definition), ledger, SUBJECT)
+    watch = RepetitionWatch(partial(list_functions, definition), ledger, name_program())
     reference = run_first_pass(definition, sample, progress, ledger, watch)
     return repeat_records(definition, sample, reference, ledger, watch)
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.compare.tolerances import Tolerance
+from ensemble_runtime.functions.project.entry import find_project_app
 from ensemble_runtime.functions.result_values import split_result
 from ensemble_runtime.functions.values import has_names
 from ensemble_runtime.verification.comparison import PairedValues
@@ -15,6 +16,11 @@ from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.records.plain_results import Result, find_family
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.plain import PlainEnsemble
+
+
+def name_program() -> str:
+    """Return the subject of a message about the user's code in this process."""
+    return "function 'predict'" if find_project_app() is None else "the app"
 
 
 def compute_results(plain: PlainEnsemble, function: Callable[[Any], Any], sample: Sample) -> list[Result]:
@@ -29,12 +35,12 @@ def compute_results(plain: PlainEnsemble, function: Callable[[Any], Any], sample
     takes_lists = layout.is_batched and not plain.definition.takes_frames
     argument = list(map(plain.make_record, sample.records)) if takes_lists else plain.make_argument(sample)
     try:
-        with plain.watch_function("function 'predict'"):
+        with plain.watch_function(name_program()):
             result = function(argument)
         by_record = split_result(result, len(sample.records)) if layout.is_batched else [result]
         return [Result(value, is_named=has_names(value)).mask(plain.definition.varying) for value in by_record]
     except Exception as error:  # the user's code may raise anything
-        raise SaveError(f"function 'predict' fails on `data`: {summarize_error(error)}") from error
+        raise SaveError(f"{name_program()} fails on `data`: {summarize_error(error)}") from error
 
 
 def compare_results(expected: Sequence[Result], actual: Sequence[Result], tolerance: Tolerance) -> tuple[int, float]:
