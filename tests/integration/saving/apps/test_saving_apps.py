@@ -178,6 +178,25 @@ def test_side_effect_is_seen_in_the_thread_of_a_handler(tmp_path):
     assert read_spec(tmp_path / "saved/ensemble.yaml")["transforms"][0]["options"]["sideEffects"]
 
 
+def test_long_name_of_a_file_in_the_settings_is_no_secret(tmp_path):
+    project = Project(tmp_path / "project")
+    name = "weights/the_scale_of_the_second_model_of_this_year.txt"
+    source = """
+        import pathlib
+        from starlette.applications import Starlette
+        from starlette.config import Config
+        from starlette.responses import JSONResponse
+        from starlette.routing import Route
+
+        scale = float(pathlib.Path(Config(".env")("SCALE_FILE")).read_text())
+        app = Starlette(routes=[Route("/predict", lambda request: JSONResponse(scale), methods=["POST"])])
+        """
+    project.write({"service.py": source, name: "2", ".env": f"SCALE_FILE=./{name}\n"})
+    arguments = {"app": "service:app", "path": "/predict", "data": BODIES[:2], "project": project.root}
+    report = ensemblectl.save(tmp_path / "saved", verify=False, **arguments)
+    assert report.project[0].startswith("stored 3 files")
+
+
 LIBRARY_APP = """
     import os, pathlib, time
 

@@ -66,18 +66,20 @@ def _find_secret_line(path: Path, scan: CredentialScan) -> int | None:
     content = path.read_bytes() if path.stat().st_size < MAX_SCANNED_BYTES else b""
     line = scan.find_line(content, path.suffix)
     if line is None and _has_credential_name(path):
-        return _find_doubtful_line(content.decode(errors="replace"))
+        return _find_doubtful_line(content.decode(errors="replace"), path.parent)
     return line
 
 
-def _find_doubtful_line(text: str) -> int | None:
-    """In a file such as `.env`, each line is secret unless it is prose in a comment, or a harmless setting."""
+def _find_doubtful_line(text: str, folder: Path) -> int | None:
+    """In a file such as `.env`, each line is secret unless it is prose in a comment, a harmless setting or a file."""
     for number, line in enumerate(text.removeprefix("\ufeff").splitlines(), 1):
         setting = _SETTING.match(line)
         if setting is None:
             is_safe = line.lstrip()[:1] in ("", "#")
         else:
-            is_safe = not setting["value"] or is_harmless(setting["name"], setting["value"])
+            value = setting["value"]
+            is_file = os.path.isfile(folder / value)  # noqa: PTH113 - unlike `Path`, it accepts any text
+            is_safe = not value or is_file or is_harmless(setting["name"], value)
         if not is_safe:
             return number
     return None
