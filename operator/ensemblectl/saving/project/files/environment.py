@@ -55,8 +55,10 @@ def select_variables(environment: Mapping[str, str], read: Collection[str], root
 
 def list_path_variables(environment: Mapping[str, str], folder: PurePath, read: Collection[PurePath]) -> set[str]:
     """Return the variables that lead from a folder to a file that was read, which a library may have found that way."""
-    files = [path for path in read if folder in path.parents and path.suffix not in (".py", ".pyc")]
-    used = {path for file in files for path in (file, *file.parents) if folder in path.parents}
+    used: set[PurePath] = set()
+    for file in read:
+        if file.suffix not in (".py", ".pyc"):
+            used.update(path for path in (file, *file.parents) if folder in path.parents)
     return {name for name, value in environment.items() if folder / _to_path(value) in used}
 
 
