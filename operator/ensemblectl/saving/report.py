@@ -44,13 +44,13 @@ class SaveReport:
     """For each member that gets tokens and a mask: whether texts of different lengths share its batches."""
     speedups: Mapping[str, float] = field(default_factory=dict)
     """For each member that the check has timed in place: the time of the model's own method over its own."""
+    project: Sequence[str] = ()
+    """For a project: one line for what is stored, and one for each reason to leave files out."""
     estimators: Sequence[str] | None = ()
     """The classes of scikit-learn that the check's workers have accelerated without a member.
 
     It is None if there may be some, but no server has run the function.
     """
-    project: Sequence[str] = ()
-    """For a project: one line for what is stored, and one for each reason to leave files out."""
     variables: Sequence[str] = ()
     """One line for the environment variables with a default, and one for the required ones."""
     paths: Sequence[str] = ()
