@@ -76,6 +76,22 @@ def test_nested_forest_returns_the_librarys_exact_results(model, targets, tmp_pa
     assert cache.list_active()[0] == "trees.cpu.nested"
 
 
+@pytest.mark.parametrize("kind", [ensemble.RandomForestClassifier, ensemble.BaggingClassifier])
+def test_tied_vote_of_trees_stays_a_tie(kind, tmp_path, core):
+    labels = np.random.default_rng(1).integers(2, size=len(ROWS))
+    voters = [("trees", kind(n_estimators=100, random_state=0))]
+    model = ensemble.VotingClassifier(voters, voting="soft").fit(ROWS, labels)
+    rows = np.random.default_rng(2).normal(size=(1000, 4))
+    tied = rows[model.predict_proba(rows)[:, 1] == 0.5]
+    served, cache = load(model, "probabilities", 2, tmp_path, core)
+
+    (probabilities,) = served.model.predict([tied])
+
+    assert len(tied) > 5
+    np.testing.assert_array_equal(probabilities, 0.5)
+    assert cache.list_active()[0] == "trees.cpu.nested"
+
+
 def to_words(rows, dtype):
     """The training rows have no value above 5, so "unseen" is an unknown category."""
     words = np.array([np.nan, "", "low", "high", "unseen"], object)

@@ -115,6 +115,16 @@ class Forest:
         return bool((((thresholds.view(np.int64) + 1) & 0xFFF) > 2).any() or (thresholds > 2**24).any())
 
 
+@dataclass(frozen=True)
+class Average:
+    """The link of trees that vote. It divides after the sum, as scikit-learn does, so that a tie stays a tie."""
+
+    trees: int
+
+    def __call__(self, sums: Array) -> Array:
+        return sums / self.trees
+
+
 def sigmoid(scores: Array) -> Array:
     """Return the logistic function."""
     probabilities: Array = 1 / (1 + np.exp(np.minimum(-scores, 80)))

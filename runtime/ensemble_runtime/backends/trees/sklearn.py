@@ -25,6 +25,7 @@ from ensemble_runtime.backends.trees.composites import list_argmax_classifiers, 
 from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.backends.trees.lineage import find_feature_names, is_from_library, trace_features
 from ensemble_runtime.backends.trees.model import (
+    Average,
     Estimator,
     EstimatorCall,
     Forest,
@@ -592,11 +593,11 @@ def _explain_unsupported_trees(model: Any) -> str | None:
 def _read_forest(model: Any) -> Forest:
     if not hasattr(model, "learning_rate"):
         members = getattr(model, "estimators_", [model])
-        trees = [read_tree(member.tree_, 1 / len(members)) for member in members]
+        trees = [read_tree(member.tree_, 1) for member in members]
         if _has_counts_in_leaves(model):
             for tree in trees:
-                tree.value[:] /= len(trees) * tree.value.sum(axis=1, keepdims=True)
-        return Forest(trees, np.zeros(trees[0].value.shape[1]), identity)
+                tree.value[:] /= tree.value.sum(axis=1, keepdims=True)
+        return Forest(trees, np.zeros(trees[0].value.shape[1]), Average(len(trees)))
     if hasattr(model, "_predictors"):
         trees = []
         for stage in model._predictors:
@@ -617,13 +618,13 @@ def _read_committee(model: Any) -> Forest:
     scores = getattr(model, "n_classes_", 1)
     trees = []
     for member, features in zip(model.estimators_, model.estimators_features_, strict=True):
-        tree = read_tree(member.tree_, 1 / len(model.estimators_))
+        tree = read_tree(member.tree_, 1)
         values = tree.value
         if hasattr(member, "classes_"):  # its sample may have lacked some
             values = np.zeros((len(tree.value), scores))
             values[:, member.classes_] = tree.value
         trees.append(replace(tree, feature=features[np.maximum(tree.feature, 0)], value=values))
-    return Forest(trees, np.zeros(scores), identity)
+    return Forest(trees, np.zeros(scores), Average(len(trees)))
 
 
 def _read_adaboost(model: Any) -> Forest:

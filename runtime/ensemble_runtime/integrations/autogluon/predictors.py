@@ -16,7 +16,16 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.trees import lightgbm, sklearn, xgboost
-from ensemble_runtime.backends.trees.model import MAX_NODES, Estimator, Forest, Transform, identity, sigmoid, softmax
+from ensemble_runtime.backends.trees.model import (
+    MAX_NODES,
+    Average,
+    Estimator,
+    Forest,
+    Transform,
+    identity,
+    sigmoid,
+    softmax,
+)
 from ensemble_runtime.engines.trees.compiler import has_numba
 from ensemble_runtime.engines.trees.nodes import LARGE_FOREST_NODES
 from ensemble_runtime.integrations.autogluon.features import to_frame
@@ -78,9 +87,7 @@ def load_catboost(fields: Fields, threads: int) -> Estimator:
 def load_forest(fields: Fields, _threads: int) -> Estimator:
     """Load the trees of a scikit-learn forest, whose own `predict` spends milliseconds on joblib."""
     trees = fields["trees"]
-
-    def average(total: Array) -> Array:
-        return total / len(trees)
+    average = Average(len(trees))
 
     def predict(matrix: Array) -> Array:
         matrix = np.ascontiguousarray(matrix, np.float32)
