@@ -116,7 +116,9 @@ def test_rows_reach_the_leaves_of_the_library(library, dtype, seed, tmp_path):
     else:
         expected = np.column_stack([each.tree_.apply(rows.astype("f4")) for each in model.estimators_])
 
-    assert_leaves(forest, estimator.transform(rows), expected)
+    # Like scikit-learn itself, its `transform` rejects the infinities among the rows.
+    matrix = rows.astype("f4") if library == "SKLearn" else estimator.transform(rows)
+    assert_leaves(forest, matrix, expected)
 
 
 @pytest.mark.filterwarnings("ignore:.* encountered in (cast|reduce):RuntimeWarning")
