@@ -152,6 +152,9 @@ def _write_folder(
     formats = {model.name: str(member.source["format"]) for model, member in zip(models, stored, strict=True)}
     mismatches = {flips.output: len(flips.mismatched_rows) for flips in check.flips}
     final_spec = _read_generated(draft)["spec"]
+    estimators = _list_estimators(observation, final_spec, check, verify=verify)
+    # The placeholder of a function without planned calls has no engine, although the function's estimators may.
+    is_misleading = estimators != () and not observation.planned_models
     return SaveReport(
         destination / MANIFEST,
         formats,
@@ -161,7 +164,7 @@ def _write_folder(
         warnings,
         mismatches,
         was_served=verify,
-        acceleration=describe_acceleration(models, stored, final_spec),
+        acceleration={} if is_misleading else describe_acceleration(models, stored, final_spec),
         devices=check.devices,
         restart_cause=restart_cause,
         pods_can_switch=pods_can_switch,
@@ -170,7 +173,7 @@ def _write_folder(
         precisions=describe_precisions(models),
         padding=describe_paddings(plain, observation.signature),
         speedups=speedups,
-        estimators=_list_estimators(observation, final_spec, check, verify=verify),
+        estimators=estimators,
         variables=variables.describe(),
         paths=paths.describe(),
         side_effect=workspace.ledger.side_effect if plain.is_sealed else None,

@@ -103,12 +103,13 @@ def build_project(build: BuildRequest) -> SaveReport:
 def _add_inner_models(copy: _CopyRun, finder: ModelFinder, obstacles: dict[str, str], opened: set[str]) -> _CopyRun:
     """Add the networks within each model that has an obstacle, unless it is among `opened`. Both arguments grow."""
     models = dict(copy.models)
-    while pending := sorted(obstacles.keys() - opened):
+    # A further method of a model has an obstacle too, but is not among the models.
+    while pending := sorted((obstacles.keys() & models.keys()) - opened):
         opened.update(pending)
         for outer in pending:
             for name, found in finder.list_inner_models(outer, models[outer]).items():
                 is_known = name in models or any(other.identity == found.identity for other in models.values())
-                if is_known or len(models) - len(obstacles) >= MAX_MEMBERS:
+                if is_known or len(models.keys() - obstacles.keys()) >= MAX_MEMBERS:
                     continue
                 models[name] = found
                 if found.obstacle is not None:

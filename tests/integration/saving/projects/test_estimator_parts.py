@@ -53,6 +53,7 @@ def test_vectorizer_and_sparse_model_are_routed_and_counted_also_if_they_load_la
     report = project.save(tmp_path / "saved")
     assert "MultinomialNB, TfidfVectorizer: accelerated without a member" in report
     assert "as it is" not in report
+    assert "not accelerated" not in report
 
     with serve(tmp_path / "saved" / "ensemble.yaml") as (url, _):
         wait_for_engines(url)
@@ -62,6 +63,35 @@ def test_vectorizer_and_sparse_model_are_routed_and_counted_also_if_they_load_la
         assert sum_metric(url, CALLS, member="MultinomialNB", path="own_method", reason="sample") > 0
         assert ["_BoundRoute", "_BoundRoute"] in predict_concurrently(url, [{"text": "handlers"}] * 8)
     assert "TfidfVectorizer" in (tmp_path / "saved" / "ensemble.log").read_text().rpartition("ensemblectl predict")[2]
+
+
+def test_two_methods_of_a_model_without_a_member_leave_the_member_of_another(project, tmp_path):
+    source = """
+        import joblib
+
+        vectorizer = joblib.load("vectorizer.joblib")
+        model = joblib.load("model.joblib")
+        lengths = joblib.load("lengths.joblib")
+
+        def predict(record):
+            words = vectorizer.transform([record["text"]])
+            length = lengths.predict([[len(record["text"])]])[0]
+            return [int(model.predict(words)[0]), model.predict_proba(words).max(), length]
+        """
+    project.write({"infer.py": source})
+    project.evaluate(
+        """
+        import joblib
+        from sklearn.linear_model import Ridge
+
+        joblib.dump(Ridge().fit([[0], [10]], [0, 1]), "lengths.joblib")
+        """
+    )
+
+    report = project.save(tmp_path / "saved", "--no-verify")
+
+    assert "has failed" not in report
+    assert [member["name"] for member in read_spec(tmp_path / "saved" / "ensemble.yaml")["members"]] == ["lengths"]
 
 
 def test_member_none_leaves_every_estimator_in_its_library(project, tmp_path):
