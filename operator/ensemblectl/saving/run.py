@@ -154,7 +154,8 @@ def _write_folder(
     final_spec = _read_generated(draft)["spec"]
     estimators = _list_estimators(observation, final_spec, check, verify=verify)
     # The placeholder of a function without planned calls has no engine, although the function's estimators may.
-    is_misleading = estimators != () and not observation.planned_models
+    may_have_estimators = estimators is None or len(estimators) > 0
+    is_misleading = may_have_estimators and not observation.planned_models
     return SaveReport(
         destination / MANIFEST,
         formats,
