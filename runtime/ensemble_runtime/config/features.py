@@ -7,9 +7,12 @@ Any two of `FEATURES` that it does not list work together, and `test_serve_featu
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
+
+from pydantic import ValidationError
 
 from ensemble_runtime.config.base import OutputKind, Precision, format_path
 from ensemble_runtime.config.combination import FieldError, select_cascade_rule
@@ -17,6 +20,7 @@ from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.member import Member, TensorSpec
 from ensemble_runtime.config.rules import RuleTraits, is_installed, rule_traits
 from ensemble_runtime.config.transforms.spec import Transformable, find_app_options, has_side_effects
+from ensemble_runtime.util.registry import PluginError
 
 _Path = tuple[str | int, ...]
 _Finder = Callable[[Transformable], Iterator[_Path]]
@@ -61,6 +65,17 @@ def _match_field(path: _Path, is_used: Callable[[Transformable], object]) -> _Fi
     def find(ensemble: Transformable) -> Iterator[_Path]:
         if is_used(ensemble):
             yield path
+
+    return find
+
+
+def _match_option(name: str, is_used: Callable[[Transformable], object]) -> _Finder:
+    """Match an option of the first transform. If that is invalid, `check_transforms` names the faulty field later."""
+
+    def find(ensemble: Transformable) -> Iterator[_Path]:
+        with suppress(PluginError, ValidationError):
+            if is_used(ensemble):
+                yield "transforms", 0, "options", name
 
     return find
 
@@ -130,10 +145,8 @@ COMPUTED_OUTPUTS = Feature(
     "Detection, Label or Uncertainty outputs",
     _match_tensors(("outputs",), "kind", lambda spec: spec.kind is OutputKind.DETECTION or spec.is_derived),
 )
-SIDE_EFFECTS = Feature(
-    "functions with side effects", _match_field(("transforms", 0, "options", "sideEffects"), has_side_effects)
-)
-WEB_APP = Feature("a web app", _match_field(("transforms", 0, "options", "app"), find_app_options))
+SIDE_EFFECTS = Feature("functions with side effects", _match_option("sideEffects", has_side_effects))
+WEB_APP = Feature("a web app", _match_option("app", find_app_options))
 LATER_TRANSFORMS = Feature(
     "further transforms", _match_field(("transforms", 1), lambda spec: len(spec.transforms or ()) > 1)
 )
