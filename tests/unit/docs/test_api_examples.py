@@ -19,7 +19,7 @@ REFERENCE = Page("docs/reference/inference-api.md")
 
 async def find_routes_without_example(steps: list[Step]) -> set[str]:
     # A shard has every route.
-    config = SimpleNamespace(shard=object(), serving=Serving())
+    config = SimpleNamespace(shard=object(), transforms=None, serving=Serving())
     service: Any = SimpleNamespace(config=config, pipeline=None, clients=None)
     router = build_app(service).router
 

@@ -27,7 +27,7 @@ def test_every_metric_is_explained() -> None:
 def test_every_endpoint_is_explained() -> None:
     page = (DOCS / "reference/inference-api.md").read_text().replace("NAME", "{model}").replace("REGION", "{region}")
     inference: Any = SimpleNamespace(
-        config=SimpleNamespace(shard=object(), serving=Serving()), pipeline=None, clients=None
+        config=SimpleNamespace(shard=object(), transforms=None, serving=Serving()), pipeline=None, clients=None
     )
     paths = {route.resource.canonical for route in build_app(inference).router.routes() if route.resource}
     plain = {path for path in paths if "/versions/" not in path and path != "/v2/"}

@@ -43,6 +43,7 @@ NOT_UPLOADED = {
     "FunctionsOptions.external_paths": "within a pod",
     "FunctionsOptions.written_paths": "within a pod",
     "FunctionsOptions.writes_folder": "within a pod",
+    "AppOptions.path": "a route of the app",
     "TransformSpec.files": "holds TransformFiles",
     "NnUNetOptions.channels_in_one_file": "a Boolean",
 }
