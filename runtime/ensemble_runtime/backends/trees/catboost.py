@@ -98,7 +98,7 @@ def wrap_model(model: Any, threads: int) -> Estimator:
         output_name="mean_variance" if loss == _UNCERTAINTY else "",
     )
     link = softmax if loss == "MultiClass" else _LINKS.get(kind)
-    if categorical or texts or link is None or not _has_small_symmetric_trees(model):
+    if categorical or texts or link is None or not _has_readable_trees(model):
         return estimator
     # For a few rows, building the pool and starting the evaluator take far longer than the trees.
     return replace(
@@ -110,8 +110,12 @@ def wrap_model(model: Any, threads: int) -> Estimator:
     )
 
 
-def _has_small_symmetric_trees(model: Any) -> bool:
-    return bool(model._object._is_oblivious()) and 0 < model.get_tree_leaf_counts().sum() <= _MAX_LEAVES
+def _has_readable_trees(model: Any) -> bool:
+    """Return whether the trees are symmetric and small, and have no infinity, which CatBoost cannot write as JSON."""
+    if not model._object._is_oblivious() or not 0 < model.get_tree_leaf_counts().sum() <= _MAX_LEAVES:
+        return False
+    numbers = [model.get_leaf_values(), *model.get_borders().values()]
+    return all(np.isfinite(part).all() for part in numbers)
 
 
 def _read_forest(model: Any, link: Transform) -> Forest:
