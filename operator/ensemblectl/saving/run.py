@@ -155,7 +155,7 @@ def _write_folder(
     estimators = _list_estimators(observation, final_spec, check, verify=verify)
     # The placeholder of a function without planned calls has no engine, although the function's estimators may.
     may_have_estimators = estimators is None or len(estimators) > 0
-    is_misleading = may_have_estimators and not observation.planned_models
+    is_misleading = may_have_estimators and not observation.originals
     return SaveReport(
         destination / MANIFEST,
         formats,
