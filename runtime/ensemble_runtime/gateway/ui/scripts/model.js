@@ -19,7 +19,8 @@ export async function loadModel(status) {
   };
 }
 
-export const getParameter = name => model.parameters[name]?.string_value;
+// The page of a web app loads no model.
+export const getParameter = name => model?.parameters[name]?.string_value;
 export const getJsonParameter = (name, fallback) => JSON.parse(getParameter(name) ?? "null") ?? fallback;
 
 /** Returns the description of an output in the manifest. */
