@@ -32,7 +32,7 @@ from ensemble_runtime.shm.transform_channel import (
 )
 
 _NO_RECORD = Outcome(Verdict.BAD_ITEM, {})
-"""The outcome of a response that is no prediction, so that neither the analysis nor the prediction log takes it."""
+"""The outcome of a response that is not a prediction. The analysis and the prediction log skip it."""
 
 
 class AppScheduler(RecordScheduler):
@@ -89,7 +89,7 @@ class AppScheduler(RecordScheduler):
             self._end_job(job, COMPLETE if job.lease.records else _NO_RECORD)
 
     def _resume(self, task: Task) -> None:
-        """Let the worker of an unfinished response send the next piece, or tell it that nobody waits for one."""
+        """Let the worker of an unfinished response send the next piece, or tell it that its client has gone."""
         if task.worker is not None:
             task.send(Drop(task.number) if self._has_ended(task) else Continue(task.number))
             self._request_step()

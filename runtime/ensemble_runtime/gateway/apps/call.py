@@ -52,7 +52,7 @@ _CLIENT_CLOSED_STATUS = 499
 
 
 class Client(Protocol):
-    """What a call needs from its connection."""
+    """The methods of a connection that a call uses."""
 
     def write_piece(self, piece: Responded, resume: Callable[[], None]) -> None:
         """Send a piece of the app's response. Unless it is the last, call `resume` once the client can take more."""

@@ -29,13 +29,13 @@ if TYPE_CHECKING:
     from ensemble_runtime.gateway.items.service import ItemService
 
 _MAX_HEADER_BYTES = 2**16
-"""Of all headers of a request. A client's cookies alone may exceed the limit of the other ports."""
+"""The limit for all headers of a request. Cookies alone may exceed the limit of the other ports."""
 _MAX_PIPELINED_REQUESTS = 64
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 _NO_WEBSOCKETS = "this server does not support WebSockets; use a streamed response, or serve this route elsewhere"
 
 
-class _StopParsing(Exception):  # noqa: N818  # it is no error
+class _StopParsing(Exception):  # noqa: N818  # it is not an error
     """No further request of the connection will get a response."""
 
 

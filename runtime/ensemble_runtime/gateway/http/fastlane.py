@@ -72,7 +72,7 @@ _LINGERING = ConnectionState.LINGERING
 
 
 class Connection(Protocol):
-    """What a `FastLaneServer` needs from its connections, which on the port of a web app are of another class."""
+    """The methods of a connection that a `FastLaneServer` uses. The port of a web app has its own class."""
 
     def sweep(self) -> None:
         """Enforce the timeout of the current state."""

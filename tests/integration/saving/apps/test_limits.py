@@ -101,7 +101,7 @@ def test_app_stops_streaming_for_a_client_that_has_gone(server, tmp_path):
         target = f"/stream?count=1000000&size=100000&mark={mark}"
         connection.sendall(f"GET {target} HTTP/1.1\r\nAuthorization: Bearer 0123456789\r\n\r\n".encode())
         assert connection.recv(12, socket.MSG_PEEK) == b"HTTP/1.1 200"
-        time.sleep(1)
+        time.sleep(1)  # without backpressure, the app would pass 1,000 pieces meanwhile
     wait_for(lambda: mark.exists() and mark.read_text(), "the end of the generator")
     assert int(mark.read_text()) < 1000
 

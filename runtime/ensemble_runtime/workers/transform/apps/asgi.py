@@ -104,7 +104,7 @@ class AsgiRunner(AppRunner):
         self._table.task_records[self._worker] = 1
 
     async def _publish_load(self) -> None:
-        """Publish the CPU time of a request while the worker is busy. Otherwise its requests are no backlog."""
+        """Publish the CPU time of a request while the worker is busy. Otherwise its requests are not a backlog."""
         table = self._table
         while True:
             nanoseconds = table.cpu_nanoseconds[self._worker]

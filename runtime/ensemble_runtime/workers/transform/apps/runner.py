@@ -1,4 +1,4 @@
-"""What the runners of WSGI and ASGI apps share."""
+"""The base class of the runners of WSGI and ASGI apps."""
 
 from __future__ import annotations
 
