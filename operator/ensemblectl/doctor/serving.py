@@ -18,6 +18,7 @@ import numpy as np
 from ensemble_runtime.commands.profiling import BuiltinEnsemble, BuiltinEnsembleRequest
 from ensemble_runtime.commands.table import BUILTIN_ENSEMBLE, DEVICES
 from ensemble_runtime.compare.outputs import measure_error, measure_scales
+from ensemble_runtime.compare.tolerances import get_tolerance
 from ensemble_runtime.config import (
     Cell,
     Combination,
@@ -30,7 +31,6 @@ from ensemble_runtime.config import (
     RuntimeConfig,
 )
 from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding
-from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.client.inference import predict
 from ensemblectl.client.load_generator import Load, generate_load

@@ -12,10 +12,9 @@ from pathlib import Path
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.manifests.runtime_config import to_runtime_member
-from ensemble_runtime.compare.tolerances import TABULAR, Tolerance
+from ensemble_runtime.compare.tolerances import TABULAR, Tolerance, get_tolerance
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.util.npz import write_npz
 from ensemblectl.client.inference import predict

@@ -12,9 +12,8 @@ from numpy.typing import NDArray
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_runtime.compare.comparison import Comparison
-from ensemble_runtime.compare.tolerances import Tolerance
+from ensemble_runtime.compare.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.config import Precision
-from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.transforms.photo import PhotoOptions, set_reduced_decoding
 from ensemble_runtime.config.transforms.spec import derive_signatures
 from ensemble_runtime.errors import EnsembleError

@@ -7,8 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from ensemble_runtime.commands.replay import StepMismatch
-from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.comparison import Comparison, StepMismatch
 from ensemblectl.messages import format_names
 from ensemblectl.verify.commands import DeliberateDifference, MemberCheck, Outcome, UnverifiedReason
 

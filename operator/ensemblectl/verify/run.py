@@ -11,9 +11,8 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.samples import Samples
-from ensemble_runtime.compare.tolerances import Tolerance
+from ensemble_runtime.compare.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.config import Precision
-from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.config.transforms.spec import has_side_effects
 from ensemble_runtime.errors import DataError, EnsembleError, UnverifiedError, VerificationError

@@ -15,12 +15,11 @@ from numpy.typing import NDArray
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_runtime.compare.differences import ValuePair
-from ensemble_runtime.compare.member_digests import MemberDigests
 from ensemble_runtime.compare.samples import MAX_BYTES, SampleBatch, Samples, write_samples
+from ensemble_runtime.compare.tolerances import get_tolerance
 from ensemble_runtime.config import DeviceKind, Precision
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.config.tolerances import get_tolerance
-from ensemble_runtime.config.verification import hash_member, list_compactable_outputs
+from ensemble_runtime.config.verification import MemberDigests, hash_member, list_compactable_outputs
 from ensemble_runtime.verification.digests import hash_rule
 from ensemblectl.client.inference import is_ragged
 from ensemblectl.local.private_server import OfflineServer

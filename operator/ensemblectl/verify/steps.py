@@ -7,9 +7,9 @@ from pathlib import Path
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest
-from ensemble_runtime.commands.replay import ReplayRequest, StepMismatch
+from ensemble_runtime.commands.replay import ReplayRequest
 from ensemble_runtime.commands.table import REPLAY
-from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.comparison import Comparison, StepMismatch
 from ensemble_runtime.compare.requests import ClockUse, RowBatch, StoredRequest
 from ensemble_runtime.compare.samples import Samples
 from ensemble_runtime.compare.tolerances import Tolerance

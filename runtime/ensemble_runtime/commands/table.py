@@ -14,7 +14,8 @@ from ensemble_runtime.commands.item_split import SplitRequest, SplitRows
 from ensemble_runtime.commands.model_files import FetchedFile, FetchProgress, FetchRequest
 from ensemble_runtime.commands.partition_records import PartitionProgress, PartitionReport
 from ensemble_runtime.commands.profile_records import MemberRecord, ProfilingProgress, TransformRecord
-from ensemble_runtime.commands.replay import ReplayRequest, StepMismatch
+from ensemble_runtime.commands.replay import ReplayRequest
+from ensemble_runtime.compare.comparison import StepMismatch
 from ensemble_runtime.config import Device, RuntimeConfig
 from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest

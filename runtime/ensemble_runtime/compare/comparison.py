@@ -7,6 +7,8 @@ import math
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
+from ensemble_runtime.config.base import Schema
+
 
 class Comparison(BaseModel):
     """The difference between the served values of one output and the expected ones. Rows count from 0 in the file."""
@@ -25,3 +27,22 @@ class Comparison(BaseModel):
         """Return the size of a mismatch, where the rows are records."""
         size = f" by up to {self.largest_difference:.2g}" if math.isfinite(self.largest_difference) else ""
         return f"'{self.output}' differs{size} in {len(self.mismatched_rows)} of {self.rows} records"
+
+
+class StepMismatch(Schema):
+    """A step that does not return its stored outputs for its stored inputs."""
+
+    step: str
+    cause: str
+    records: tuple[int, ...] = Field(description="The positions of the records among those of all stored requests.")
+    reads_clock: bool = Field(False, description="Whether the time may explain it. It is then no failure.")
+
+    @classmethod
+    def from_comparison(cls, step: str, comparison: Comparison, *, reads_clock: bool) -> StepMismatch:
+        """Describe the comparison of one of a step's tensors."""
+        return cls(step=step, cause=comparison.describe(), records=comparison.mismatched_rows, reads_clock=reads_clock)
+
+    def __str__(self) -> str:
+        if self.reads_clock:
+            return f"{self.step} reads the clock, and is unverified: {self.cause}"
+        return f"{self.step} does not match the samples of `verification`: {self.cause}"

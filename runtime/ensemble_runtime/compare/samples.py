@@ -22,9 +22,9 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import BaseModel, Field, ValidationError
 
-from ensemble_runtime.compare.member_digests import MemberDigests
 from ensemble_runtime.compare.requests import Provenance, RowBatch, StoredRequest, Tensors
 from ensemble_runtime.compare.subsets import MAX_VALUES, is_large_row, take_subset
+from ensemble_runtime.config.verification import MemberDigests
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.migrations.results import read_results
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ensemble_runtime.config.base import DeviceKind, Precision
+
 
 @dataclass(frozen=True, slots=True)
 class Tolerance:
@@ -47,3 +49,19 @@ def widen_for_serving(tolerance: float) -> float:
     if tolerance >= INT8.relative:  # a wider one would accept anything
         return tolerance
     return min(10 * tolerance, max(0.1, 2 * tolerance))
+
+
+def get_tolerance(precision: Precision, device: DeviceKind = DeviceKind.CPU) -> Tolerance:
+    """Return the tolerance of a member with this `precision` on a kind of device."""
+    if precision is Precision.FP32_STRICT:
+        return FP32
+    if precision in (Precision.FP16, Precision.BF16):
+        return HALF
+    if device is DeviceKind.GPU:
+        return TF32  # a GPU computes INT8 members in FP32 too
+    return INT8 if precision is Precision.INT8 else FP32
+
+
+def get_rounding_tolerance(precision: Precision, device: DeviceKind) -> float:
+    """Return the relative difference that rounding explains between two computations of a member on one device."""
+    return get_tolerance(precision if precision.full else Precision.FP16, device).relative

@@ -5,12 +5,12 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Sequence
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
-from ensemble_runtime.compare.member_digests import MemberDigests
 from ensemble_runtime.config.base import ObjectName, OutputKind, Predictions, Schema, Sha256, optional
 from ensemble_runtime.config.formats import SAMPLES_FORMAT
 from ensemble_runtime.config.member import Member, ModelSource, TensorSpec
@@ -118,3 +118,12 @@ def _dump_input(spec: TensorSpec) -> dict[str, object]:
 
 def _dump_settings(document: Schema, ignored: set[str]) -> dict[str, object]:
     return document.model_dump(mode="json", exclude=ignored, exclude_defaults=True)
+
+
+@dataclass(frozen=True, slots=True)
+class MemberDigests:
+    """The SHA-256 digests of what determines a member's outputs; see `hash_member`."""
+
+    model: str
+    prepare: str | None
+    settings: str

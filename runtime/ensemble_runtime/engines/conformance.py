@@ -12,8 +12,8 @@ from ensemble_runtime.backends.conformance import predict_checked, resolve_specs
 from ensemble_runtime.backends.registry import detect_format, get_backend, read_signature
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.outputs import measure_scales, relative_difference
+from ensemble_runtime.compare.tolerances import get_rounding_tolerance, get_tolerance
 from ensemble_runtime.config import Device, Engines, Member, Precision, TensorSpec
-from ensemble_runtime.config.tolerances import get_rounding_tolerance, get_tolerance
 from ensemble_runtime.engines.base import Engine, ModelTarget
 from ensemble_runtime.engines.registry import load_engine
 

@@ -16,9 +16,9 @@ from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import find_working_length, make_batch, summarize_error
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.tolerances import get_rounding_tolerance
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.sizes import has_large_rows
-from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.autotune import ModelBenchmark, autotune
 from ensemble_runtime.engines.base import LARGE_MODEL_BYTES, SMALL_MODEL_BYTES, Candidate, Engine, ModelTarget, Tuner

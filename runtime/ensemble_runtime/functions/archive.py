@@ -27,8 +27,8 @@ from ensemble_runtime.functions.settings import Settings, apply_settings
 from ensemble_runtime.migrations import proxies
 from ensemble_runtime.util.installation import is_image
 from ensemble_runtime.util.optional_dependencies import preload
-from ensemble_runtime.versions.installed import IMAGE_REMEDY, REMEDY, describe_mismatch
-from ensemble_runtime.versions.pins import PYTHON, SCIKIT_LEARN, normalize_name, to_versions
+from ensemble_runtime.versions.installed import REMEDY, describe_mismatch
+from ensemble_runtime.versions.pins import IMAGE_REMEDY, PYTHON, SCIKIT_LEARN, normalize_name, to_versions
 
 logger = logging.getLogger(__name__)
 

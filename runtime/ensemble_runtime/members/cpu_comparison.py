@@ -16,11 +16,10 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Model, dtype_of
 from ensemble_runtime.backends.checks import find_working_length
-from ensemble_runtime.compare.member_digests import MemberDigests
 from ensemble_runtime.compare.samples import SampleBatch, Samples, decode_samples, encode_samples
+from ensemble_runtime.compare.tolerances import get_tolerance
 from ensemble_runtime.config import Member, Precision, RuntimeConfig
-from ensemble_runtime.config.tolerances import get_tolerance
-from ensemble_runtime.config.verification import hash_member, list_compactable_outputs
+from ensemble_runtime.config.verification import MemberDigests, hash_member, list_compactable_outputs
 from ensemble_runtime.engines.autotune import make_varied_batch
 from ensemble_runtime.members.comparison import describe_mismatch, split_rows
 from ensemble_runtime.members.expectations import (

@@ -12,9 +12,8 @@ from ensemble_runtime.backends.registry import get_backend
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.samples import SampleBatch, Samples
 from ensemble_runtime.compare.subsets import match_subset
-from ensemble_runtime.compare.tolerances import Tolerance
+from ensemble_runtime.compare.tolerances import Tolerance, get_tolerance
 from ensemble_runtime.config import DeviceKind, Member, Precision, RuntimeConfig, TensorSpec
-from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.members.comparison import Row, describe_mismatch, split_rows
 from ensemble_runtime.members.stacked_inputs import StackedInput

@@ -10,9 +10,9 @@ from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import find_working_length
 from ensemble_runtime.backends.trees.model import TabularModel
 from ensemble_runtime.backends.wrappers import PostprocessedFusedModel, strip_postprocessing
+from ensemble_runtime.compare.tolerances import get_rounding_tolerance
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.fusion import has_large_outputs
-from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.engines.autotune import Choice, ModelBenchmark, Policy, autotune, is_beside_serving
 from ensemble_runtime.engines.base import SMALL_MODEL_BYTES, Candidate

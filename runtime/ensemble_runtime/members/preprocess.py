@@ -25,11 +25,11 @@ from ensemble_runtime.backends.tokenizer import (
     token_specs,
 )
 from ensemble_runtime.compare.outputs import relative_difference
+from ensemble_runtime.compare.tolerances import get_tolerance
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, Precision, TensorSpec
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.model_description import TensorSignature
 from ensemble_runtime.config.stacking import level_inputs
-from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.gpu_preprocess import CpuStep, find_step_difference
 from ensemble_runtime.members.narrow_images import is_center_crop_graph, trim_narrow_images

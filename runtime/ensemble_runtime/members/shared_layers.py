@@ -26,6 +26,7 @@ from ensemble_runtime.backends.onnx.graph import constants_to_initializers
 from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.backends.wrappers import PostprocessedFusedModel, postprocessing_steps
 from ensemble_runtime.compare.outputs import relative_difference
+from ensemble_runtime.compare.tolerances import get_rounding_tolerance
 from ensemble_runtime.config import (
     Combination,
     Device,
@@ -36,7 +37,6 @@ from ensemble_runtime.config import (
     Predictions,
     TensorSpec,
 )
-from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.devices.resources import trim_heap
 from ensemble_runtime.engines.autotune import varied_rows
 from ensemble_runtime.engines.base import ModelTarget

@@ -24,9 +24,9 @@ from ensemble_runtime.backends.checks import (
 )
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.compare.outputs import measure_scales, relative_difference
+from ensemble_runtime.compare.tolerances import get_rounding_tolerance
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.devices.cuda import find_cuda_error
 from ensemble_runtime.engines.autotune import read_cpu_time

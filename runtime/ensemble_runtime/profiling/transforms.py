@@ -37,11 +37,10 @@ from ensemble_runtime.errors import DataError, EnsembleError
 from ensemble_runtime.migrations.saved_folders import find_saved_samples
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, take_row
-from ensemble_runtime.transforms.chain import Chain, count_rows
+from ensemble_runtime.transforms.chain import Chain, count_rows, unpad_texts
 from ensemble_runtime.transforms.examples import make_example_item, make_row_outputs
 from ensemble_runtime.transforms.records import RecordTransform, RunContext, find_predict_function
 from ensemble_runtime.transforms.registry import load_chain
-from ensemble_runtime.transforms.sampling import unpad_texts
 from ensemble_runtime.util.fork_safety import ForkWatch
 from ensemble_runtime.verification.known_outputs import KnownOutputs
 from ensemble_runtime.verification.replay import Replay

@@ -359,3 +359,9 @@ def count_rows(batch: Tensors) -> int:
 
 def _name(transform: Transform[Any]) -> str:
     return type(transform).__name__
+
+
+def unpad_texts(tensors: Tensors, specs: Sequence[ItemSpec]) -> Tensors:
+    """Return inputs from NumPy files, which cannot hold objects, as a transform receives them."""
+    unpadded = {spec.name: tensors[spec.name].astype(object) for spec in specs if spec.is_unpadded}
+    return {**tensors, **unpadded}

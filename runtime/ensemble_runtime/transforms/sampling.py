@@ -12,7 +12,7 @@ from ensemble_runtime.commands.item_split import ItemBatch, SplitRequest, SplitR
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, take_row
-from ensemble_runtime.transforms.chain import Chain, count_rows
+from ensemble_runtime.transforms.chain import Chain, count_rows, unpad_texts
 from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
 
 
@@ -50,12 +50,6 @@ def _split_batches(chain: Chain, request: SplitRequest) -> Iterator[tuple[Tensor
         except InvalidItemError as error:
             raise DataError(f"{batch.name}: {error}") from error
         first_item += count
-
-
-def unpad_texts(tensors: Tensors, specs: Sequence[ItemSpec]) -> Tensors:
-    """Return inputs from NumPy files, which cannot hold objects, as a transform receives them."""
-    unpadded = {spec.name: tensors[spec.name].astype(object) for spec in specs if spec.is_unpadded}
-    return {**tensors, **unpadded}
 
 
 def read_items(batch: ItemBatch, specs: Sequence[ItemSpec]) -> Tensors:

@@ -8,7 +8,8 @@ from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
-from ensemble_runtime.commands.replay import ReplayRequest, StepMismatch
+from ensemble_runtime.commands.replay import ReplayRequest
+from ensemble_runtime.compare.comparison import StepMismatch
 from ensemble_runtime.compare.requests import ClockUse, Provenance, StoredRequest
 from ensemble_runtime.compare.samples import Samples, read_samples, write_samples
 from ensemble_runtime.storage.cache import FetchedModel

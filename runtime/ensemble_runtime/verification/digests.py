@@ -10,9 +10,8 @@ import json
 from collections.abc import Mapping
 from dataclasses import asdict
 
-from ensemble_runtime.compare.member_digests import MemberDigests
 from ensemble_runtime.config.transforms.spec import Transformable, list_transform_files
-from ensemble_runtime.config.verification import dump_tensor_settings, hash_member
+from ensemble_runtime.config.verification import MemberDigests, dump_tensor_settings, hash_member
 
 _IGNORED_OPTIONS = {"discard_writes", "external_paths", "required_variables", "writes_folder", "written_paths"}
 

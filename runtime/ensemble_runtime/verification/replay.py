@@ -7,9 +7,8 @@ import numpy as np
 from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.config.transforms.base import format_member_output, is_member_output
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, take_row
-from ensemble_runtime.transforms.chain import Chain, count_rows
+from ensemble_runtime.transforms.chain import Chain, count_rows, unpad_texts
 from ensemble_runtime.transforms.records import RunContext, find_predict_function
-from ensemble_runtime.transforms.sampling import unpad_texts
 from ensemble_runtime.verification.known_outputs import KnownOutputs
 
 

@@ -7,12 +7,12 @@ import math
 import time
 from collections.abc import Mapping
 
-from ensemble_runtime.commands.replay import StepMismatch
 from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.comparison import StepMismatch
 from ensemble_runtime.compare.requests import ClockUse, StoredRequest
 from ensemble_runtime.compare.samples import REPLICA_REQUESTS, read_samples
+from ensemble_runtime.compare.tolerances import get_tolerance
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
-from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import find_functions_options, has_gpu_function, has_side_effects
 from ensemble_runtime.config.verification import SAMPLES_KEY

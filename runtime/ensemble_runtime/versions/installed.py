@@ -12,6 +12,7 @@ from importlib import metadata
 
 from ensemble_runtime.util.installation import is_image
 from ensemble_runtime.versions.pins import (
+    IMAGE_REMEDY,
     PYTHON,
     SCIKIT_LEARN,
     Pins,
@@ -21,7 +22,6 @@ from ensemble_runtime.versions.pins import (
     to_versions,
 )
 
-IMAGE_REMEDY = "build an image with the versions of training: ensemblectl push --build-image"
 REMEDY = IMAGE_REMEDY if is_image() else "pass --training-env to ensemblectl, or install the versions of training"
 REPORTED_VARIABLE = "ENSEMBLES_VERSIONS_REPORTED"
 """Set for a runtime whose parent has warned about the members that are local or have `trainedWith`."""

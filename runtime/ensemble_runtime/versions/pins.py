@@ -28,6 +28,7 @@ _UNSTABLE_PICKLES = {
 """The libraries whose pickled objects are valid only in the version that saved them."""
 _TIED_TO_PYTHON = {CLOUDPICKLE, "autogluon-tabular"}
 """The libraries whose files are valid only in the minor version of Python that saved them."""
+IMAGE_REMEDY = "build an image with the versions of training: ensemblectl push --build-image"
 
 
 def normalize_name(name: str) -> str:

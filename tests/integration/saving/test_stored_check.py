@@ -16,8 +16,7 @@ from lightgbm import LGBMRegressor
 from typer.testing import CliRunner
 
 import ensemblectl
-from ensemble_runtime.commands.replay import StepMismatch
-from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.comparison import Comparison, StepMismatch
 from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.errors import EnsembleError, UnverifiedError, VerificationError

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
 from ensemble_runtime.compare import samples as module
-from ensemble_runtime.compare.member_digests import MemberDigests
 from ensemble_runtime.compare.requests import ClockUse, Provenance, RowBatch, StoredRequest
 from ensemble_runtime.compare.samples import MAX_ROWS, SampleBatch, Samples, read_samples, write_samples
 from ensemble_runtime.compare.subsets import MAX_VALUES, spread_positions, take_subset
+from ensemble_runtime.config.verification import MemberDigests
 from ensemble_runtime.errors import ManifestError
 
 DIGESTS = {"a": MemberDigests("1" * 64, None, "2" * 64)}

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from ensemble_runtime.compare.tolerances import get_tolerance
 from ensemble_runtime.config import Engines, Member, Precision, TensorSpec
-from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.engines import guard
 from ensemble_runtime.engines.autotune import UNVERIFIED, ModelBenchmark, find_distinct_rows
 from ensemble_runtime.engines.guard import MAX_FAILURES, EngineGuard, GuardedModel, PaddedModel

@@ -7,8 +7,8 @@ import onnx
 import pytest
 
 from ensemble_runtime.compare.samples import SampleBatch, Samples
+from ensemble_runtime.compare.tolerances import get_tolerance
 from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig, TensorSpec
-from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.members.comparison import describe_mismatch, split_rows
 from ensemble_runtime.members.expectations import Expectation, StoredRows, UnverifiableError

@@ -12,8 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ensemble_runtime.commands.replay import StepMismatch
-from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.comparison import Comparison, StepMismatch
 from ensemblectl.saving.checking.isolation import prepare_python
 from ensemblectl.saving.errors import SaveError
 

@@ -47,9 +47,9 @@ from ensemble_runtime.backends.onnx.provider import create_session, run_options,
 from ensemble_runtime.backends.onnx.session import retry_with_extensions
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.compare.outputs import relative_difference
+from ensemble_runtime.compare.tolerances import get_rounding_tolerance
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.config.sizes import has_large_rows
-from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.devices.resources import available_memory, return_free_pages
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemble_runtime.storage.external_data import attach_external_data, has_bytes, total_model_bytes

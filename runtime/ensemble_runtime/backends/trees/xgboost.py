@@ -29,8 +29,7 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.tables.columns import format_names
 from ensemble_runtime.tables.xgboost_categories import read_stand_ins
 from ensemble_runtime.util.installation import is_image
-from ensemble_runtime.versions.installed import IMAGE_REMEDY
-from ensemble_runtime.versions.pins import format_release, parse_release
+from ensemble_runtime.versions.pins import IMAGE_REMEDY, format_release, parse_release
 from ensemble_runtime.versions.xgboost_files import (
     NEWEST_KNOWN_RELEASE,
     Release,

@@ -19,8 +19,8 @@ from ensemble_runtime.backends.base import Array, Model, Rows
 from ensemble_runtime.backends.checks import classify_errors
 from ensemble_runtime.backends.wrappers import strip_postprocessing
 from ensemble_runtime.compare.outputs import are_outputs_close, measure_scales
+from ensemble_runtime.compare.tolerances import get_tolerance
 from ensemble_runtime.config import IN_FLIGHT, DeviceKind, Member, Precision, TensorSpec
-from ensemble_runtime.config.tolerances import get_tolerance
 from ensemble_runtime.devices.cuda import CudaError
 from ensemble_runtime.engines.autotune import (
     UNVERIFIED,

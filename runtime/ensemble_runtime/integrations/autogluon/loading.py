@@ -10,8 +10,7 @@ from typing import Any
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.autogluon.versions import AUTOGLUON, read_versions
 from ensemble_runtime.util.installation import is_image, suggest_packages
-from ensemble_runtime.versions.installed import IMAGE_REMEDY
-from ensemble_runtime.versions.pins import PYTHON, to_versions
+from ensemble_runtime.versions.pins import IMAGE_REMEDY, PYTHON, to_versions
 
 
 def get_python_version() -> str:

@@ -11,10 +11,9 @@ from typing import Any
 
 from ensemble_runtime.compare.outputs import measure_scales
 from ensemble_runtime.compare.samples import SampleBatch, read_samples
-from ensemble_runtime.compare.tolerances import INT8
+from ensemble_runtime.compare.tolerances import INT8, get_rounding_tolerance
 from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig
 from ensemble_runtime.config.call_outcomes import CallOutcome
-from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.engines.guard import EngineGuard
 from ensemble_runtime.engines.tuning_cache import TuningCache
 from ensemble_runtime.errors import EnsembleError

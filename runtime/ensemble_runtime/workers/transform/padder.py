@@ -9,8 +9,8 @@ import logging
 from collections.abc import Callable, Sequence
 
 from ensemble_runtime.compare.outputs import relative_difference
+from ensemble_runtime.compare.tolerances import get_rounding_tolerance
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
-from ensemble_runtime.config.tolerances import get_rounding_tolerance
 from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.functions.layout import TokenPadding
 from ensemble_runtime.functions.padding import can_pad, pad_tokens, round_length, trim_tokens

@@ -1,4 +1,4 @@
-"""The conformance check of an integration."""
+"""Everything that an integration imports. The names in `__all__` are stable; the modules that define them are not."""
 
 from __future__ import annotations
 
@@ -7,13 +7,36 @@ from pathlib import Path
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_runtime.config.transforms.registry import list_transform_types
-from ensemblectl.data.file_layout import FileLayout
+from ensemblectl.data.file_layout import FileLayout, Item, Mask
+from ensemblectl.evaluate.ensemble import EvaluateOptions
+from ensemblectl.evaluate.evaluator import EvaluatorResult
 from ensemblectl.init.evidence import Hints
-from ensemblectl.init.importers.base import Importer
+from ensemblectl.init.importers.base import ImportedEnsemble, ImportedMembers, Importer, ImportRequest
 from ensemblectl.init.importers.registry import find_importer
 from ensemblectl.init.imports import import_ensembles
 from ensemblectl.init.manifest import render_spec
-from ensemblectl.integration_registry import load_hook
+from ensemblectl.integration_registry import Integration, load_hook
+from ensemblectl.local.models import fetch_transform_file
+from ensemblectl.verify.commands import MemberCheck
+from ensemblectl.verify.served_items import ServedItems, compare_results
+
+__all__ = [
+    "EvaluateOptions",
+    "EvaluatorResult",
+    "FileLayout",
+    "ImportRequest",
+    "ImportedEnsemble",
+    "ImportedMembers",
+    "Importer",
+    "Integration",
+    "Item",
+    "Mask",
+    "MemberCheck",
+    "ServedItems",
+    "check_integration",
+    "compare_results",
+    "fetch_transform_file",
+]
 
 
 def check_integration(name: str, saved: Path | None = None) -> None:
