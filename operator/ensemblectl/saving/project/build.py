@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -41,6 +42,7 @@ _PLANNING_SECONDS = 1.5
 _MIN_PLANNED_RECORDS = 4
 _MAX_ROUNDS = 5
 _NOT_NAMED = "--member does not name it"
+_FRAME = re.compile(r'^  File ".*$', re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -120,7 +122,25 @@ def _add_inner_models(copy: _CopyRun, finder: ModelFinder, obstacles: dict[str, 
 
 def describe_failure_with_members(error: EnsembleError) -> str:
     """Return why every model runs as it is."""
-    return f"`save` has failed with members: {' '.join(str(error).split())[:CAUSE_CHARACTERS]}"
+    message = str(error)
+    parts = [message]
+    crash = _find_crash_cause(message)
+    if crash is not None:
+        parts = [message.splitlines()[0], crash]
+    shortened = [" ".join(part.split())[:CAUSE_CHARACTERS] for part in parts]
+    return f"`save` has failed with members: {': '.join(shortened)}"
+
+
+def _find_crash_cause(output: str) -> str | None:
+    """Return the exception that ends a traceback, or the innermost frame of a crash in compiled code."""
+    _, fatal_error, stack = output.rpartition("Fatal Python error")
+    if fatal_error:  # faulthandler lists the most recent call first
+        frame = _FRAME.search(stack)
+        return None if frame is None else frame[0]
+    _, *frames = _FRAME.split(output)
+    if not frames:
+        return None
+    return " ".join(line for line in frames[-1].splitlines() if not line.startswith(" "))
 
 
 def _record_copy(build: BuildRequest, finder: ModelFinder, progress: Progress) -> _CopyRun:

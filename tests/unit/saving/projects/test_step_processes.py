@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from ensemblectl.saving.project.build import describe_failure_with_members
 from ensemblectl.saving.project.processes import CrashError, run_step
 
 
@@ -26,3 +27,15 @@ def test_crash_shows_its_traceback_although_the_project_has_replaced_stderr() ->
 def test_crash_shows_its_traceback_after_the_import_and_in_compiled_code(code: str, shown: str) -> None:
     with pytest.raises(CrashError, match=shown):
         run_step(exec, code)
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    ("crash", "cause"), [("raise KeyError('fold')", "KeyError: 'fold'"), ("os.abort()", "in export_fold")]
+)
+def test_report_keeps_the_cause_of_a_crash_with_members(crash: str, cause: str) -> None:
+    code = f"import os\nprint('loading ' * 100, flush=True)\ndef export_fold(): {crash}\nexport_fold()"
+    with pytest.raises(CrashError) as failure:
+        run_step(exec, code)
+
+    assert describe_failure_with_members(failure.value).endswith(cause)
