@@ -8,12 +8,12 @@ from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.compare.requests import StoredRequest
+from ensemble_runtime.compare.results import decode_texts
 from ensemble_runtime.compare.samples import read_samples
 from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.migrations.saved_folders import find_saved_samples
 from ensemble_runtime.tables.file_values import NAME_SUFFIX
-from ensemble_runtime.verification.comparison import decode_texts
 from ensemblectl.client.files import StoredFile, to_object_array
 from ensemblectl.local.models import fetch_samples_file
 

@@ -17,9 +17,9 @@ from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.comparators import measure_differences
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.differences import Array
+from ensemble_runtime.compare.json_leaves import pair_json_leaves
+from ensemble_runtime.compare.results import PairedValues, allow_decisions
 from ensemble_runtime.compare.tolerances import Tolerance
-from ensemble_runtime.tables.json_values import pair_json_leaves
-from ensemble_runtime.verification.comparison import PairedValues, allow_decisions
 
 _BOUNDARY_SHARE = 0.01
 _SIZE_SHARE = 0.1

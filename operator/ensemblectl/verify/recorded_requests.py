@@ -13,11 +13,11 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.commands.item_split import ItemBatch, SplitRows
 from ensemble_runtime.commands.table import SPLIT
 from ensemble_runtime.compare.requests import RowBatch, StoredRequest
+from ensemble_runtime.compare.results import decode_texts
 from ensemble_runtime.compare.samples import Samples, read_samples, write_samples
 from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.config.transforms.spec import is_batched
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.verification.comparison import decode_texts
 from ensemblectl.client.server import ServedModel
 from ensemblectl.data.item_rows import write_items
 from ensemblectl.host.client import run_runtime_command

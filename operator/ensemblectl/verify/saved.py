@@ -15,13 +15,13 @@ from pathlib import Path
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest
 from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.compare.results import PairedValues, allow_decisions, pair_results
 from ensemble_runtime.compare.samples import Samples, read_samples
 from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config.transforms.spec import list_varying_keys
 from ensemble_runtime.errors import EnsembleError, VerificationError
 from ensemble_runtime.migrations.results import migrate_ensemble_digest
 from ensemble_runtime.migrations.saved_folders import find_saved_samples
-from ensemble_runtime.verification.comparison import PairedValues, allow_decisions, pair_results
 from ensemble_runtime.verification.digests import hash_ensemble
 from ensemblectl.client.inference import predict
 from ensemblectl.client.server import list_accelerated_estimators, read_speedups

@@ -11,10 +11,10 @@ from ensemble_runtime.commands.replay import ReplayRequest
 from ensemble_runtime.commands.table import REPLAY
 from ensemble_runtime.compare.comparison import Comparison, StepMismatch
 from ensemble_runtime.compare.requests import ClockUse, RowBatch, StoredRequest
+from ensemble_runtime.compare.results import PairedValues, decode_texts
 from ensemble_runtime.compare.samples import Samples
 from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config.transforms.base import is_member_output
-from ensemble_runtime.verification.comparison import PairedValues, decode_texts
 from ensemblectl.data.item_rows import describe_chain
 from ensemblectl.host.client import run_runtime_command
 from ensemblectl.local.private_server import OfflineServer

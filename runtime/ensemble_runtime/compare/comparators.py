@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from ensemble_runtime.vision.boxes import CLASS, SCORE, Array, compute_iou
+from ensemble_runtime.util.boxes import CLASS, SCORE, Array, compute_iou
 
 Scale = float | list[float]
 """The typical magnitude of an output, or of each of its columns; see `targets`."""

@@ -20,7 +20,7 @@ from ensemble_runtime.compare.comparators import (
 )
 from ensemble_runtime.compare.targets import separate_targets
 from ensemble_runtime.compare.tolerances import FP32, is_reduced_precision
-from ensemble_runtime.vision.boxes import Array
+from ensemble_runtime.util.boxes import Array
 
 
 def measure_scales(batches: Iterable[Sequence[Array]], tolerance: float) -> list[Scale]:

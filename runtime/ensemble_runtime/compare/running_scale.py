@@ -10,7 +10,7 @@ import numpy as np
 from ensemble_runtime.compare.comparators import MAX_TARGETS, Scale, flatten_rows, measure_scale
 from ensemble_runtime.compare.targets import separate_targets
 from ensemble_runtime.compare.tolerances import is_reduced_precision
-from ensemble_runtime.vision.boxes import Array
+from ensemble_runtime.util.boxes import Array
 
 _SCALE_SAMPLES = 256
 """The scale of an output follows this many samples, so that no single request sets it."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from ensemble_runtime.compare.comparators import MAX_TARGETS, Scale, flatten_rows, measure_scale
-from ensemble_runtime.vision.boxes import Array
+from ensemble_runtime.util.boxes import Array
 
 _MAX_CHANCE = 1e-4
 """The probability with which an output of like columns may be split by mistake."""

@@ -38,6 +38,12 @@ AFFINE_MILLIMETRES = 1e-3  # the header of a scan stores its affine in FP32
 PARTITION_FP32 = Tolerance(1e-4)  # the kernels are the same, but the order of summation is not
 PARTITION_HALF = Tolerance(2e-2)
 
+# A row with its neighbours and without them; see `batching`.
+BATCHING_VALUE = 1e-5  # of the value
+BATCHING_COLUMN = 1e-4  # of the variation of its column, because a sum whose terms cancel rounds like the others
+BATCHING_ZERO = 1e-6  # absolute
+BATCHING_WIDE_ZERO = 1e-5  # absolute, in an embedding
+
 
 def is_reduced_precision(tolerance: float) -> bool:
     """Return whether a tolerance is one for fewer bits than FP32 has."""

@@ -7,7 +7,8 @@ from collections.abc import Collection
 
 import numpy as np
 
-from ensemble_runtime.tables.json_values import clear_json_parts, dump_json
+from ensemble_runtime.compare.json_leaves import clear_json_parts
+from ensemble_runtime.tables.json_values import dump_json
 from ensemble_runtime.transforms.base import Array
 
 

@@ -6,6 +6,7 @@ groups share a call of the members. `preprocess` and `merge` serve the commands 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ensemble_runtime.combine.disagreement import SIGNAL_OUTPUTS
+from ensemble_runtime.compare.batching import BatchGuard
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.functions.member import concatenate, select_rows
@@ -31,16 +33,12 @@ from ensemble_runtime.functions.transform import (
 )
 from ensemble_runtime.transforms.base import Array, BatchTransform, Tensors, TransformContext, slice_rows
 from ensemble_runtime.transforms.chain import count_rows
-from ensemble_runtime.transforms.merge_guard import MergeGuard
 from ensemble_runtime.transforms.records import (
     WHOLE_RESULT,
     MemberCall,
     RunContext,
     UnfitResultError,
 )
-
-_RECORDS = "records"
-"""The only input of the guard, whose elements are `RecordArguments`."""
 
 
 class _Group(NamedTuple):
@@ -65,7 +63,7 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
         # A result of variable size may be padded to those of its neighbours.
         self.shares_calls = all(spec.fixed for spec in context.items.outputs)
         self._keeps_state = self._last_function is not None and self.layout.keeps_state
-        self._guard = MergeGuard(lambda inputs: self._preprocess_table(self._join(inputs[_RECORDS].tolist()))[1])
+        self._guard = BatchGuard(time.process_time)
 
     def run_requests(self, requests: Requests, context: RunContext) -> Iterator[RequestOutcome]:
         """See `SavedRecordFunctions.run_requests`."""
@@ -117,8 +115,11 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
         return results
 
     def _has_dependent_rows(self, table: Table, context: RunContext) -> bool:
-        records = np.fromiter((table.select(np.array([row])) for row in range(table.count)), object)
-        tensor = self._guard.find_dependent_tensor({_RECORDS: records}, self._preprocess_table(table)[1])
+        def preprocess(rows: list[int]) -> Tensors:
+            records = [table.select(np.array([row])) for row in rows]
+            return self._preprocess_table(self._join(records))[1]
+
+        tensor = self._guard.find_dependent_tensor(preprocess, table.count, self._preprocess_table(table)[1])
         if tensor is not None:
             context.stop_merging(tensor)
         return tensor is not None

@@ -12,7 +12,7 @@ from ensemble_runtime.config import BoxFormat, Datatype, Detection, DetectionLay
 from ensemble_runtime.config.outputs import BOX_COLUMNS
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.postprocess import read_outputs, softmax
-from ensemble_runtime.vision.boxes import CLASS, SCORE, sort_boxes, suppress_overlaps
+from ensemble_runtime.util.boxes import CLASS, SCORE, sort_boxes, suppress_overlaps
 
 _Layout = DetectionLayout
 _RAW_YOLO, _DETR = (_Layout.YOLO_V5, _Layout.YOLO_V8), (_Layout.DETR, _Layout.DEFORMABLE_DETR)

@@ -12,7 +12,7 @@ import dataclasses
 import json
 import math
 from base64 import b64encode
-from collections.abc import Collection, Container, Iterator, Mapping, Set
+from collections.abc import Container, Mapping, Set
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -32,8 +32,6 @@ BASE64_KEY = "b64"
 NAME_KEY = "name"
 """The key beside it that holds the name of a file."""
 A_FILE = f'a file as {{"{BASE64_KEY}": TEXT, "{NAME_KEY}": NAME}}'
-
-JsonPath = tuple[str | int, ...]
 
 _NULL_CLASSES = ("NoneType", "NAType", "NaTType", "MaskedConstant")
 """pandas is optional, so its classes are recognized by name."""
@@ -191,39 +189,3 @@ def _simplify_container(value: Any) -> Any:
         if hasattr(type(value), method):
             return getattr(value, method)()
     raise JsonValueError(f"got a {type(value).__name__}, expected numbers, strings, dates, None, lists or mappings")
-
-
-def list_json_leaves(value: Any, path: JsonPath = ()) -> Iterator[tuple[JsonPath, Any]]:
-    """Yield each scalar and each empty container of a parsed value, with the keys and positions that lead to it."""
-    if not isinstance(value, dict | list) or not value:
-        yield path, value
-        return
-    for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-        yield from list_json_leaves(item, (*path, key))
-
-
-def clear_json_parts(value: Any, parts: Collection[tuple[str, ...]]) -> Any:
-    """Return a parsed value with null for each of these parts. Their keys apply to every element of an array."""
-    if not parts:
-        return value
-    if () in parts:
-        return None
-    if isinstance(value, list):
-        return [clear_json_parts(item, parts) for item in value]
-    if not isinstance(value, dict):
-        return value
-    cleared = {}
-    for key, item in value.items():
-        cleared[key] = clear_json_parts(item, [keys[1:] for keys in parts if keys[0] == key])
-    return cleared
-
-
-def pair_json_leaves(
-    expected: str, actual: str, ignored: Collection[tuple[str, ...]] = ()
-) -> list[tuple[JsonPath, Any, Any]] | None:
-    """Return the path and both values of each leaf, or None if the texts differ in their keys or lengths."""
-    expected_leaves = dict(list_json_leaves(clear_json_parts(json.loads(expected), ignored)))
-    actual_leaves = dict(list_json_leaves(clear_json_parts(json.loads(actual), ignored)))
-    if expected_leaves.keys() != actual_leaves.keys():
-        return None
-    return [(path, value, actual_leaves[path]) for path, value in expected_leaves.items()]

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ensemble_runtime.compare.outputs import relative_difference
+from ensemble_runtime.compare.results import decode_texts
 from ensemble_runtime.compare.tolerances import COMPILED_HALF, FP32
 from ensemble_runtime.transforms.base import Tensors
 from ensemble_runtime.transforms.records import CallSample, MemberCall, Members, Place, are_equal_rows
-from ensemble_runtime.verification.comparison import decode_texts
 
 
 class KnownOutputs(Members):

@@ -10,6 +10,13 @@ from collections.abc import Mapping
 from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.comparison import StepMismatch
 from ensemble_runtime.compare.requests import ClockUse, StoredRequest
+from ensemble_runtime.compare.results import (
+    ListVaryingKeys,
+    PairedValues,
+    allow_decisions,
+    find_decoding_mismatches,
+    find_feature_mismatches,
+)
 from ensemble_runtime.compare.samples import REPLICA_REQUESTS, read_samples
 from ensemble_runtime.compare.tolerances import get_tolerance
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
@@ -21,13 +28,6 @@ from ensemble_runtime.storage.cache import FetchedModel, verified_path
 from ensemble_runtime.transforms.base import InvalidItemError
 from ensemble_runtime.transforms.chain import Chain
 from ensemble_runtime.transforms.checks import check_row_lengths, conform_tensors
-from ensemble_runtime.verification.comparison import (
-    ListVaryingKeys,
-    PairedValues,
-    allow_decisions,
-    find_decoding_mismatches,
-    find_feature_mismatches,
-)
 from ensemble_runtime.verification.digests import hash_transforms
 from ensemble_runtime.verification.known_outputs import KnownOutputs
 from ensemble_runtime.verification.replay import Replay

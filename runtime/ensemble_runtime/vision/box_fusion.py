@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.vision.boxes import CLASS, SCORE, Array, BoxIndex
+from ensemble_runtime.util.boxes import CLASS, SCORE, Array, BoxIndex
 
 DEFAULT_IOU_THRESHOLD = 0.55
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ensemble_runtime.vision.boxes import SCORE, Array, sort_boxes
+from ensemble_runtime.util.boxes import SCORE, Array, sort_boxes
 
 Crop = tuple[float, float, float, float]
 """Left, top, right and bottom, as fractions of the width and the height."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from ensemble_runtime.vision.boxes import Array
+from ensemble_runtime.util.boxes import Array
 
 _ONE = 2048
 """The weight 1. OpenCV computes in fixed point, and the same rounding gives the same pixels."""

@@ -8,7 +8,7 @@ from typing import Self
 
 import numpy as np
 
-from ensemble_runtime.vision.boxes import Array
+from ensemble_runtime.util.boxes import Array
 from ensemble_runtime.vision.geometry import map_boxes, resize_map
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from PIL import Image
 
-from ensemble_runtime.vision.boxes import Array
+from ensemble_runtime.util.boxes import Array
 from ensemble_runtime.vision.image_files import Box
 from ensemble_runtime.vision.linear_resize import resize_linear
 from ensemble_runtime.vision.photo_geometry import Placement

@@ -14,11 +14,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.results import PairedValues
 from ensemble_runtime.functions.layout import Record
 from ensemble_runtime.functions.records import Items
 from ensemble_runtime.tables.json_values import MAX_DEPTH, JsonValueError, dump_json
 from ensemble_runtime.tables.value_types import load_value
-from ensemble_runtime.verification.comparison import PairedValues, is_same_result
 from ensemblectl.saving.reading.records.value_types import describe_values
 from ensemblectl.saving.reading.sample import encode_sample, read_sample
 from ensemblectl.verify.flips import judge_flips
@@ -111,7 +111,9 @@ def test_result_that_contains_itself_is_rejected():
 def test_only_floats_have_a_tolerance(changes, is_same):
     stored = {"score": 0.5, "price": 1e6, "id": 2**60, "tags": [], "is_new": True}
     texts = [np.array(json.dumps([result])) for result in (stored, stored | changes)]
-    assert is_same_result(*texts, tolerances.FP32, is_json=True) == is_same
+    paired = PairedValues("y", is_json=True)
+    paired.add(0, *texts)
+    assert paired.compare(tolerances.FP32).is_mismatch != is_same
 
 
 def test_long_results_with_other_numbers_are_no_small_flips():

@@ -1,4 +1,8 @@
-"""Decides whether two calls of the user's code have returned the same, apart from rounding."""
+"""Decides whether two calls of the user's code have returned the same, apart from rounding.
+
+The verdict is that of `compare.batching`, which also guards the batches of a server. This module only converts
+DataFrames, sparse matrices and results into the arrays that it takes.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +12,13 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.compare import tolerances
+from ensemble_runtime.compare.batching import MAX_NEIGHBOURS, is_same_row
 from ensemble_runtime.compare.outputs import relative_difference
 from ensemble_runtime.functions.layout import Form
 from ensemble_runtime.functions.structures import find_form, to_array
-from ensemble_runtime.tables.json_values import JsonText, pair_json_leaves
 from ensemble_runtime.transforms.base import Array
-from ensemblectl.saving.reading.records.plain_results import Result
-from ensemblectl.saving.reading.records.value_types import identify_null
+from ensemblectl.saving.reading.records.plain_results import Result, is_json_result
 from ensemblectl.saving.running.plain import Flat, Run
-
-_ROUNDING = 1e-5
-"""A matrix product may round one row differently in another batch."""
 
 
 def is_same_run(run: Run, other: Run) -> bool:
@@ -38,17 +38,29 @@ def is_same_output(expected: Flat, actual: Flat, tolerance: float = tolerances.F
     return all(relative_difference([one], [other], tolerance) <= tolerance for one, other in pairs)
 
 
-def are_same_results(expected: Sequence[Result], actual: Sequence[Result]) -> bool:
-    """Return whether the combine function has returned the same for each record."""
+def are_same_results(expected: Sequence[Result], actual: Sequence[Result], batch: Sequence[Result] = ()) -> bool:
+    """Return whether a function has returned the same for each record.
+
+    If `expected` is a part of a batch, pass all of it as `batch`, to get the same verdict as a server.
+    """
     for one, other in zip(expected, actual, strict=True):
-        if one.keys() != other.keys() or not all(_is_same_array(one[name], other[name]) for name in one):
+        if one.keys() != other.keys():
             return False
+        for name, values in one.items():
+            is_json = is_json_result(values) and is_json_result(other[name])
+            rows = [result[name] for result in (batch or expected)[:MAX_NEIGHBOURS] if name in result]
+            if is_json:
+                rows = list(filter(is_json_result, rows))
+            if not is_same_row(values, other[name], rows, is_json=is_json):
+                return False
     return True
 
 
-def is_same_value(one: Flat, other: Flat) -> bool:
-    """Return whether two results of a preprocessing function are equal."""
-    return one.structure == other.structure and all(map(_is_same_leaf, one.leaves, other.leaves))
+def is_same_value(one: Flat, other: Flat, batch: Flat | None = None) -> bool:
+    """Return whether two results of a preprocessing function are equal. For `batch`, see `are_same_results`."""
+    if one.structure != other.structure:
+        return False
+    return all(map(_is_same_leaf, one.leaves, other.leaves, (batch or one).leaves))
 
 
 def is_padded(among_others: Flat, alone: Flat) -> bool:
@@ -58,15 +70,25 @@ def is_padded(among_others: Flat, alone: Flat) -> bool:
     return any(np.shape(one) != np.shape(other) for one, other in zip(among_others.leaves, alone.leaves, strict=True))
 
 
-def _is_same_leaf(one: Any, other: Any) -> bool:
-    if find_form(one) is Form.SPARSE and find_form(other) is Form.SPARSE and one.shape == other.shape:
-        entries = ((one != 0) + (other != 0)).nonzero()
-        return not len(entries[0]) or _is_same_array(np.ravel(one.tocsr()[entries]), np.ravel(other.tocsr()[entries]))
-    if find_form(one) is not Form.FRAME or find_form(other) is not Form.FRAME:
-        return _is_same_array(to_array(one), to_array(other))
-    if list(one.columns) != list(other.columns):
-        return False
-    return _is_same_array(_to_cells(one), _to_cells(other))
+def _is_same_leaf(one: Any, other: Any, batch: Any) -> bool:
+    leaves = (one, other, batch)
+    forms = set(map(find_form, leaves))
+    if forms == {Form.SPARSE} and one.shape == other.shape:
+        return _is_same_sparse(one.tocsr(), other.tocsr(), batch.tocsr())
+    if forms != {Form.FRAME}:
+        return _are_same_rows(*map(to_array, leaves))
+    return list(one.columns) == list(other.columns) and _are_same_rows(*map(_to_cells, leaves))
+
+
+def _is_same_sparse(one: Any, other: Any, batch: Any) -> bool:
+    """Convert only the columns that a row uses, because the whole matrix may not fit in memory."""
+    batch = batch[:MAX_NEIGHBOURS]
+    for row in np.unique((one != other).nonzero()[0]):
+        columns = np.union1d(one[[row]].indices, other[[row]].indices)
+        parts = (one[[row]], other[[row]], batch)
+        if not _are_same_rows(*(part[:, columns].toarray() for part in parts)):
+            return False
+    return True
 
 
 def _to_cells(frame: Any) -> Array:
@@ -75,31 +97,10 @@ def _to_cells(frame: Any) -> Array:
     return np.asarray(frame.to_numpy(np.float64, na_value=np.nan) if has_only_floats else frame.to_numpy(object))
 
 
-def _is_same_array(one: Array, other: Array) -> bool:
+def _are_same_rows(one: Array, other: Array, batch: Array) -> bool:
     if one.shape != other.shape:
         return False
-    if one.dtype.kind in "biuf" and other.dtype.kind in "biuf":
-        return bool(np.allclose(one, other, rtol=_ROUNDING, atol=_measure_noise(one), equal_nan=True))
-    if one.dtype.kind in "Mm" and other.dtype.kind == one.dtype.kind:
-        return bool(np.array_equal(one, other, equal_nan=True))
-    return all(map(_is_same_scalar, one.flat, other.flat))
-
-
-def _measure_noise(values: Array) -> Array | float:
-    """Return the absolute tolerance of each column. A sum whose terms cancel rounds like the column's other values."""
-    if values.ndim < 2 or values.dtype.kind != "f" or not values.size:
-        return _ROUNDING / 10
-    magnitudes = np.nan_to_num(np.abs(values), posinf=0)
-    return np.asarray(np.maximum(_ROUNDING / 10, _ROUNDING * np.median(magnitudes, axis=0)))
-
-
-def _is_same_scalar(one: Any, other: Any) -> bool:
-    if identify_null(one) or identify_null(other):
-        return bool(identify_null(one) and identify_null(other))
-    if isinstance(one, JsonText) and isinstance(other, JsonText) and one != other:
-        leaves = pair_json_leaves(one, other)
-        return leaves is not None and all(_is_same_scalar(first, second) for _, first, second in leaves)
-    if one == other:
+    if one.dtype.kind in "biuf" and one.dtype == other.dtype and np.array_equal(one, other, equal_nan=True):
         return True
-    are_floats = isinstance(one, float | np.floating) and isinstance(other, float | np.floating)
-    return are_floats and _is_same_array(np.array(one), np.array(other))
+    one, other, batch = np.atleast_1d(one, other, batch)
+    return all(is_same_row(one[row, ...], other[row, ...], batch) for row in range(len(one)))

@@ -13,7 +13,7 @@ import numpy as np
 from ensemble_runtime.compare.differences import BoxPair, ValuePair, add_negative_class
 from ensemble_runtime.config import Combination, Member, OutputKind, Predictions, TensorSpec
 from ensemble_runtime.config.outputs import joins_quantiles
-from ensemble_runtime.vision.boxes import CLASS
+from ensemble_runtime.util.boxes import CLASS
 from ensemblectl.verify.references.libraries.base import Array, NoReferenceError, Outputs, ReferenceFailedError
 from ensemblectl.verify.references.libraries.photos import BOXES
 

@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 from ensemble_runtime.combine.rules.base import Accumulator, Array, BufferedAccumulator, ElementwiseRule, Shares
 from ensemble_runtime.config import Rule
 from ensemble_runtime.config.rules import BUILTIN_TRAITS
+from ensemble_runtime.util.boxes import SCORE, sort_boxes, suppress_overlaps
 from ensemble_runtime.vision.box_fusion import DEFAULT_IOU_THRESHOLD, fuse_boxes
-from ensemble_runtime.vision.boxes import SCORE, sort_boxes, suppress_overlaps
 
 
 class _BoxRule(ElementwiseRule):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import zipfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -11,12 +12,12 @@ from typing import Any, cast
 
 import numpy as np
 
+from ensemble_runtime.compare.batching import Batch, BatchGuard
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import Transformable
 from ensemble_runtime.devices.placement import apply_placement
 from ensemble_runtime.functions.archive import PLACEMENT_KEY, read_archive
 from ensemble_runtime.functions.layout import MODELS_KEY, Record
-from ensemble_runtime.functions.predict.batch_guard import BatchGuard
 from ensemble_runtime.functions.predict.devices import prepare_placement
 from ensemble_runtime.functions.predict.recognition import Recognizer
 from ensemble_runtime.functions.predict.router import RecordCalls, ReplacedModelError, Router
@@ -83,7 +84,9 @@ class PredictFunction(SavedRecordFunctions):
 
     def _create_guard(self) -> BatchGuard:
         json_names = {spec.name for spec in self.context.items.outputs if spec.is_json}
-        return BatchGuard(json_names, list_varying_keys=self.options.list_varying_keys)
+        return BatchGuard(
+            time.monotonic, holds_results=True, json_names=json_names, list_varying_keys=self.options.list_varying_keys
+        )
 
     def _load_project(self) -> Recognizer | None:
         assert self.layout.predict is not None
@@ -188,11 +191,12 @@ class PredictFunction(SavedRecordFunctions):
         return None
 
     def _find_dependent_output(self, records: Sequence[RecordArguments], context: RunContext) -> str | None:
-        def run(batch: Sequence[RecordArguments]) -> list[Tensors]:
-            values = self._call_vectorized(batch, context)
-            return [self._results.write_record(value, frozenset()) for value in values]
+        def run(positions: list[int]) -> Batch:
+            values = self._call_vectorized([records[position] for position in positions], context)
+            results = [self._results.write_record(value, frozenset()) for value in values]
+            return {name: [result[name] for result in results] for name in results[0]}
 
-        return self._guard.find_dependent_output(run, records)
+        return self._guard.find_dependent_tensor(run, len(records)) if self._guard.is_sample_due() else None
 
     def _call_vectorized(self, records: Sequence[RecordArguments], context: RunContext) -> list[Any]:
         """Return the value of each record, from one call for each group with the same dtypes and `params`."""

@@ -21,6 +21,7 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.compare.json_leaves import clear_json_parts
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.base import ItemSpec
@@ -41,7 +42,6 @@ from ensemble_runtime.gateway.service import InferenceService
 from ensemble_runtime.shm.analysis_table import MAX_MIRRORED_REQUESTS, AnalysisTable
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.versions import Versions
-from ensemble_runtime.tables.json_values import clear_json_parts
 from ensemble_runtime.transforms.base import Array
 from ensemble_runtime.transforms.chain import count_rows
 from ensemble_runtime.transforms.records import WHOLE_RESULT, WholeResult, join_whole_result

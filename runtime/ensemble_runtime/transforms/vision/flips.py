@@ -14,8 +14,8 @@ from ensemble_runtime.config.transforms.spatial import Axes, find_map_axes, get_
 from ensemble_runtime.members.postprocess import log_probabilities, softmax, to_unit_length
 from ensemble_runtime.transforms.base import Array, Part, Split, Tensors, Transform, TransformContext
 from ensemble_runtime.transforms.vision.averaging import Averaging, add_derived_outputs, select_sources
+from ensemble_runtime.util.boxes import sort_boxes, suppress_overlaps
 from ensemble_runtime.vision.box_fusion import DEFAULT_IOU_THRESHOLD, fuse_boxes
-from ensemble_runtime.vision.boxes import sort_boxes, suppress_overlaps
 from ensemble_runtime.vision.geometry import pad_boxes
 
 Flip = tuple[int, ...]

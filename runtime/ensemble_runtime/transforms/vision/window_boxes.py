@@ -14,7 +14,7 @@ import numpy as np
 from ensemble_runtime.config.outputs import BOX_COLUMNS
 from ensemble_runtime.transforms.base import Array
 from ensemble_runtime.transforms.vision.window_grid import WindowGrid
-from ensemble_runtime.vision.boxes import CLASS, SCORE, compute_iou, sort_boxes
+from ensemble_runtime.util.boxes import CLASS, SCORE, compute_iou, sort_boxes
 
 _Box = tuple[int, int]
 """The index of a window, and of a box among those of that window."""

@@ -25,7 +25,7 @@ from ensemble_runtime.transforms.base import (
 from ensemble_runtime.transforms.vision.averaging import Averaging, add_derived_outputs, select_sources
 from ensemble_runtime.transforms.vision.window_boxes import merge_window_boxes
 from ensemble_runtime.transforms.vision.window_grid import Blender, WindowGrid, compute_weights, place_windows
-from ensemble_runtime.vision.boxes import SCORE, sort_boxes
+from ensemble_runtime.util.boxes import SCORE, sort_boxes
 from ensemble_runtime.vision.geometry import pad_boxes, resize_map
 
 _EXAMPLE_WINDOWS_PER_SIDE = 2

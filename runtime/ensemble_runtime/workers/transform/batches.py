@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import queue
+import time
 from collections.abc import Sequence
 
 import numpy as np
 
+from ensemble_runtime.compare.batching import BatchGuard
 from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.shm.transform_channel import (
     Command,
@@ -25,7 +27,6 @@ from ensemble_runtime.shm.transform_channel import (
 )
 from ensemble_runtime.transforms.base import InvalidItemError, Tensors, TransformError, slice_rows
 from ensemble_runtime.transforms.chain import Chain, count_rows
-from ensemble_runtime.transforms.merge_guard import MergeGuard, copy_tensors
 from ensemble_runtime.transforms.records import WHOLE_RESULT, UnfitResultError
 from ensemble_runtime.workers.transform.session import WorkerSession
 
@@ -39,7 +40,7 @@ class BatchRunner:
         self._chain = chain
         self._session = session
         self._keeps_outputs = keeps_outputs
-        self._guard = MergeGuard(chain.preprocess)
+        self._guard = BatchGuard(time.process_time)
         self._waiting: queue.SimpleQueue[list[Start | Drop]] = queue.SimpleQueue()
         self._steps: dict[int, list[Tensors]] = {}
         """The result of `Chain.list_step_inputs` for each task that has been preprocessed and has not ended."""
@@ -114,8 +115,14 @@ class BatchRunner:
         steps = self._chain.list_step_inputs(_concatenate_inputs(batch))
         if not is_merged or not self._guard.is_sample_due():
             return steps
-        steps = [steps[0], *map(copy_tensors, steps[1:])]
-        tensor = self._guard.find_dependent_tensor(_concatenate_inputs(batch), steps[-1])
+        # A transform may modify its inputs, and reuse the memory of its rows.
+        steps = [steps[0], *map(_copy_tensors, steps[1:])]
+        inputs = _concatenate_inputs(batch)
+
+        def preprocess(items: list[int]) -> Tensors:
+            return self._chain.preprocess({name: values[items] for name, values in inputs.items()})
+
+        tensor = self._guard.find_dependent_tensor(preprocess, count_rows(inputs), steps[-1])
         if tensor is not None:
             self._session.stop_merging(tensor)
             raise TransformError("the requests must run alone")
@@ -172,6 +179,10 @@ class BatchRunner:
         del self._steps[task]
         self._merged_tasks.discard(task)
         return [Filled(task), Finished(task, None)]
+
+
+def _copy_tensors(tensors: Tensors) -> Tensors:
+    return {name: values.copy() for name, values in tensors.items()}
 
 
 def _concatenate_inputs(batch: Sequence[Start]) -> Tensors:

@@ -11,9 +11,8 @@ from datetime import UTC, datetime
 import numpy as np
 import pytest
 
-from ensemble_runtime.compare.tolerances import FP32
+from ensemble_runtime.compare.batching import is_same_row
 from ensemble_runtime.evaluation.varying_results import clear_output
-from ensemble_runtime.verification.comparison import is_same_result
 from ensemblectl.saving.observing.arguments import read_arguments
 from ensemblectl.saving.observing.predict.reference import run_reference
 from ensemblectl.saving.progress import Progress
@@ -68,7 +67,7 @@ def test_changing_prediction_does_not_pass_for_a_part_that_describes_the_call(pr
 def test_replica_ignores_only_the_varying_keys():
     def is_same(other):
         stored = np.array('[{"y": 1.0, "meta": {"id": "a"}}]', object)
-        return is_same_result(stored, np.array(other, object), FP32, is_json=True, varying=[("meta", "id")])
+        return is_same_row(stored, np.array(other, object), is_json=True, varying=[("meta", "id")])
 
     assert is_same('[{"y": 1.0, "meta": {"id": "b"}}]')
     assert not is_same('[{"y": 2.0, "meta": {"id": "b"}}]')

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from ensemble_runtime.compare.comparators import compare_labels, compare_values, measure_differences, measure_scale
+from ensemble_runtime.compare.results import PairedValues
 from ensemble_runtime.compare.tolerances import COMPILED_HALF, FP32, TF32, is_reduced_precision
 from ensemble_runtime.transforms.base import Array, Tensors, take_row
 from ensemble_runtime.transforms.chain import count_rows
-from ensemble_runtime.verification.comparison import PairedValues
 from ensemblectl.messages import format_names
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.definition import Kind, Model

@@ -11,18 +11,14 @@ from ensemble_runtime.compare import tolerances
 from ensemble_runtime.compare.comparators import flatten_rows
 from ensemble_runtime.compare.comparison import Comparison
 from ensemble_runtime.compare.differences import Array, ValuePair
+from ensemble_runtime.compare.json_leaves import JsonPath, ListVaryingKeys, VaryingKeys, pair_json_leaves
 from ensemble_runtime.compare.requests import StoredRequest
 from ensemble_runtime.compare.tolerances import Tolerance, is_reduced_precision
-from ensemble_runtime.tables.json_values import JsonPath, pair_json_leaves
 
 Results = Mapping[str, Sequence[Array] | Array]
 """By name, the value of each record of one request."""
 FindMismatches = Callable[[ValuePair, float], Array]
 """Returns whether each row differs by more than a tolerance."""
-
-VaryingKeys = Collection[tuple[str, ...]]
-"""See `FunctionsOptions.list_varying_keys`."""
-ListVaryingKeys = Callable[[str], VaryingKeys]
 
 _MASK_SHARE = 1e-4
 """In FP32, the share of a result's labels that may differ. Some pixels of a large mask are always near a tie."""
@@ -144,15 +140,6 @@ class PairedValues:
             mismatched.update(comparison.mismatched_rows)
             largest = max(largest, comparison.largest_difference)
         return sorted(mismatched), largest
-
-
-def is_same_result(
-    expected: Array, actual: Array, tolerance: Tolerance, *, is_json: bool = False, varying: VaryingKeys = ()
-) -> bool:
-    """Return whether two values of one record's result agree. Floats have the tolerance, also inside JSON."""
-    paired = PairedValues("", is_json=is_json, varying=varying)
-    paired.add(0, expected, actual)
-    return not paired.compare(tolerance).mismatched_rows
 
 
 def decode_texts(values: Array) -> Array:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from ensemble_runtime.compare.results import PairedValues, find_decoding_mismatches, find_feature_mismatches
 from ensemble_runtime.compare.tolerances import FP32, TABULAR
-from ensemble_runtime.verification.comparison import PairedValues, find_decoding_mismatches, find_feature_mismatches
 from ensemblectl.verify.flips import judge_flips
 
 RECORDS = range(1000)
