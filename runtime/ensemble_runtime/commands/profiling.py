@@ -11,6 +11,7 @@ from typing_extensions import TypedDict
 from ensemble_runtime.config import BatchSize, Device, Member, Name, Schema, TensorSpec
 from ensemble_runtime.config.base import optional
 from ensemble_runtime.config.verification import Verification
+from ensemble_runtime.partition.simulated_costs import SimulatedCosts
 
 
 class KnownSize(Schema):
@@ -132,16 +133,6 @@ class Interference(TypedDict):
     other: str
     deviceType: str
     factor: float
-
-
-class SimulatedCosts(Schema):
-    """A simulated GPU's speedup over the measured CPU, and its transfer cost."""
-
-    speedup: float = Field(8.0, gt=0, description="The speedup of operators that `speedups` does not list.")
-    speedups: dict[str, float] = Field({}, description="By operator type, e.g. LSTM: a GPU gains little on few rows.")
-    launch_us: float = Field(8.0, ge=0, description="Added to each operator.")
-    latency_us: float = Field(15.0, ge=0, description="Applies to a copy in either direction.")
-    gib_per_second: float = Field(12.0, gt=0, description="Applies to a copy in either direction.")
 
 
 class PartitionRequest(Schema):

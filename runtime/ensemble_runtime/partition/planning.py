@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from ensemble_runtime.commands.profiling import SimulatedCosts
 from ensemble_runtime.config import Device, DeviceKind, Partition, PartitionObjective
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.partition.graph import Graph, Placement, check_static_shapes
@@ -48,6 +47,7 @@ from ensemble_runtime.partition.search import (
     prove_bytes,
     prove_makespan,
 )
+from ensemble_runtime.partition.simulated_costs import SimulatedCosts
 
 logger = logging.getLogger(__name__)
 

@@ -11,9 +11,9 @@ from heapq import heapify, heappop, heappush
 import numpy as np
 import numpy.typing as npt
 
-from ensemble_runtime.commands.profiling import SimulatedCosts
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.partition.graph import Graph
+from ensemble_runtime.partition.simulated_costs import SimulatedCosts
 
 SCARCE, OTHER = 0, 1
 
