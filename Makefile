@@ -27,7 +27,7 @@ BUILDER := docker
 # That of most nodes, whichever machine builds the images. A platform in ARGS replaces it.
 PLATFORM := $(or $(DOCKER_DEFAULT_PLATFORM),linux/amd64)
 BUILD_IMAGE = bash tools/build-image.sh $(BUILDER) build $(if $(findstring --platform,$(ARGS)),,--platform $(PLATFORM)) $(ARGS)
-# tests/compatibility runs separately, because all of it needs a network. tests/unit/test_tiers.py checks that no test is left out.
+# tests/compatibility runs separately, because all of it needs a network. tests/unit/repository/test_tiers.py checks that no test is left out.
 TESTS := tests/cluster tests/integration tests/smoke tests/unit
 SLOW_TESTS ?= $(TESTS)
 # The parts of the slow tier, which the scheduled workflow runs side by side. The last one gets every new folder.
@@ -117,7 +117,7 @@ test-quick: $(DEV_READY) ## Run only the fast unit tests
 	$(PYTEST) tests/unit --numprocesses 2 -m "not (lengthy or $(SYSTEM) or $(SCHEDULED))"
 
 test-parsers: $(DEV_READY) ## Run the gateway's property tests with 20,000 examples each instead of 100
-	ENSEMBLES_EXAMPLES=20000 $(PYTEST) --timeout 3600 tests/unit/gateway
+	ENSEMBLES_EXAMPLES=20000 $(PYTEST) --timeout 3600 tests/unit/runtime/server/gateway
 
 test-e2e: $(DEV_READY) ## Run the tests that need real nodes: here (root on Linux), or in the cluster that KUBECONFIG names
 ifdef KUBECONFIG
@@ -198,7 +198,7 @@ lock: $(DEV_READY) ## Update the lock files of the images, tests and demo in req
 	$(LOCK) pyproject.toml --extra gpu $(IMAGE_EXTRAS) $(CPU_BUILDS) --extra torch-extras -o requirements/runtime-full.lock
 	$(LOCK) pyproject.toml --extra gpu-cuda12 $(IMAGE_EXTRAS) $(CPU_BUILDS) --extra torch-extras -o requirements/runtime-cuda12.lock
 	for variant in onnx full cuda12; do \
-	  grep -oE '^[a-z][^ ]+' requirements/runtime-$$variant.lock >operator/ensemblectl/push/images/data/$$variant.txt; \
+	  grep -oE '^[a-z][^ ]+' requirements/runtime-$$variant.lock >operator/ensemblectl/cluster/push/images/data/$$variant.txt; \
 	done
 	$(LOCK_HERE) --extra dev $(CPU_BUILDS) -o requirements/dev.lock
 	$(LOCK_HERE) --extra demo --constraint requirements/dev.lock -o requirements/demo.lock
@@ -374,7 +374,7 @@ $(DEV_READY): pyproject.toml requirements/dev.lock | $(BIN)/uv
 
 # Both distributions of ONNX Runtime write into the same folder.
 $(GPU_READY): $(DEV_READY)
-	@$(BIN)/python -c 'import sys; from ensemble_runtime.devices.nvidia import gpus; sys.exit(None if gpus() else "There is no NVIDIA GPU here")'
+	@$(BIN)/python -c 'import sys; from ensemble_runtime.models.devices.nvidia import gpus; sys.exit(None if gpus() else "There is no NVIDIA GPU here")'
 	$(BIN)/python -m pip uninstall --yes onnxruntime onnxruntime-gpu
 	$(INSTALL) --no-build-isolation --editable '.[gpu]'
 	@touch $@

@@ -9,7 +9,7 @@ ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 # A mirror of PyPI. If its URL has credentials, pass `--secret id=PIP_INDEX_URL,env=PIP_INDEX_URL` instead.
 ARG PIP_INDEX_URL
 WORKDIR /src
-COPY operator/ensemblectl/push/images/data/with-mirrors.sh /src/
+COPY operator/ensemblectl/cluster/push/images/data/with-mirrors.sh /src/
 COPY requirements requirements
 # Two environments: one with pip that builds and installs, and the one that goes into the image.
 # A lock file is complete. If pip 23 resolved it again, a new release of a dependency with extras would fail the build.

@@ -12,7 +12,7 @@ ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 # A mirror of PyPI. If its URL has credentials, pass `--secret id=PIP_INDEX_URL,env=PIP_INDEX_URL` instead.
 ARG PIP_INDEX_URL
 WORKDIR /src
-COPY operator/ensemblectl/push/images/data/with-mirrors.sh /src/
+COPY operator/ensemblectl/cluster/push/images/data/with-mirrors.sh /src/
 COPY requirements requirements
 # Two environments: one with pip that builds and installs, and the one that goes into the image.
 # A lock file is complete. If pip 23 resolved it again, a new release of a dependency with extras would fail the build.
@@ -42,7 +42,7 @@ COPY . .
 # The tree kernel is compiled here, so that no pod waits for it.
 RUN /opt/builder/bin/pip wheel --no-build-isolation --no-deps --wheel-dir /wheels . \
  && /opt/builder/bin/pip --python /opt/ensembles/bin/python install --no-index --no-deps /wheels/*.whl \
- && /opt/ensembles/bin/python -m ensemble_runtime.engines.trees.compiler \
+ && /opt/ensembles/bin/python -m ensemble_runtime.models.engines.trees.compiler \
  && find /opt/ensembles -type d -name tests -prune -exec rm -rf {} +
 
 FROM ${BASE}

@@ -14,7 +14,7 @@ ARG PIP_INDEX_URL
 ARG EXTRAS
 ARG PACKAGES=
 ARG TORCH_INDEX=
-COPY operator/ensemblectl/push/images/data/with-mirrors.sh /opt/
+COPY operator/ensemblectl/cluster/push/images/data/with-mirrors.sh /opt/
 # The runtime images have no pip. A temporary one keeps the installed packages wherever the extras allow their versions.
 # `s3` is named so that AutoGluon's boto3 does not install a botocore that s3fs excludes.
 # The image has the CPU build of XGBoost, whose files the extras' `xgboost` would overwrite.

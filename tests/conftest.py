@@ -30,10 +30,10 @@ SERIAL_GROUPS = (
     "tests/smoke/",
     "tests/cluster/machines/",
     "tests/cluster/",
-    "tests/integration/members/",
-    "tests/integration/gateway/",
-    "tests/integration/pipeline/",
-    "tests/integration/span/",
+    "tests/integration/runtime/models/members/",
+    "tests/integration/runtime/server/gateway/",
+    "tests/integration/runtime/server/pipeline/",
+    "tests/integration/runtime/server/span/",
 )
 """Folders whose tests share expensive fixtures, such as a cluster or exported models, and so run in one process."""
 INSTALLATION_TESTS = re.compile(r"tests/cluster/test_(chart_|cluster_commands|image_layers|release|\w+_upgrades)")

@@ -11,7 +11,7 @@ from benchmarks.harness.servers import ask
 from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.config.call_outcomes import CallOutcome, measure_accelerated_share
 from ensemble_runtime.config.transforms.spec import find_functions_options
-from ensemblectl.manifest_file import read_manifest
+from ensemblectl.util.manifests.files import read_manifest
 
 
 def require_engine_calls(base: str, manifest: Path) -> None:

@@ -14,7 +14,7 @@ from benchmarks.harness.models import CLASSES
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.config import Listen, RuntimeConfig
-from ensemblectl.local.planning import prepare_planning
+from ensemblectl.running.local.planning import prepare_planning
 
 
 @contextmanager

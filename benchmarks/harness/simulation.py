@@ -14,8 +14,8 @@ from ensemble_operator.api.ensemble import API_VERSION
 from ensemble_operator.planner import Plan, make_plan
 from ensemble_runtime.config import Listen, RuntimeConfig
 from ensemblectl.data.sample import SampleFile
-from ensemblectl.local.planning import prepare_planning
-from ensemblectl.local.serving import local_runtime_config
+from ensemblectl.running.local.planning import prepare_planning
+from ensemblectl.running.local.serving import local_runtime_config
 
 Document = dict[str, Any]
 NAME = "simulated"

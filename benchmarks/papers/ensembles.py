@@ -24,9 +24,9 @@ from ensemble_operator.planner import Plan, Problem, given_plan, make_plan
 from ensemble_operator.planner.model.instance import build_instance
 from ensemble_operator.planner.search.baseline import build_baseline
 from ensemble_runtime.config import Listen
-from ensemblectl.client.server import discover_model
-from ensemblectl.local.planning import PlanningInput, prepare_planning
-from ensemblectl.local.serving import RuntimeProcess, describe_gateway_limit, local_runtime_config
+from ensemblectl.clients.gateway.server import discover_model
+from ensemblectl.running.local.planning import PlanningInput, prepare_planning
+from ensemblectl.running.local.serving import RuntimeProcess, describe_gateway_limit, local_runtime_config
 
 _NAME = "classifiers"
 _BATCHES_IN_FLIGHT = 4

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from benchmarks.harness.common import progress
-from ensemble_runtime.compare.tolerances import TF32
+from ensemble_runtime.checks.tolerances import TF32
 
 TOLERANCE = TF32.relative
 """The largest `compute_difference` of a correct result. It is the runtime's own for FP32 on a GPU."""

@@ -13,7 +13,7 @@ from importlib.metadata import distributions
 from pathlib import Path
 
 from benchmarks.papers.install import ROOT
-from ensemble_runtime.devices.nvidia import Gpu, available_gpus
+from ensemble_runtime.models.devices.nvidia import Gpu, available_gpus
 
 _TESTS = ROOT / "tests"
 _STUB_GPUS = ("GPU-ab5e0000-0000-0000-0000-000000000000", "GPU-ab5e0000-0000-0000-0000-000000000001")

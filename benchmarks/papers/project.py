@@ -28,7 +28,7 @@ from benchmarks.papers import networks
 from benchmarks.papers.experiment import Experiment, Measurement, Scale, compute_difference, format_gpu_count
 from benchmarks.papers.gpu_processes import call_in_each, measure_call_rate, start_gpu_processes
 from benchmarks.papers.parts import OWN_CODE, PROJECT_FOLDS, SERVED
-from ensemblectl.client.server import discover_model, get_json
+from ensemblectl.clients.gateway.server import discover_model, get_json
 
 _NAME = "photos"
 _RECORDS = 8

@@ -19,7 +19,6 @@ from benchmarks.papers.experiment import Experiment, Measurement, compute_differ
 from benchmarks.papers.machine import uses_stub_driver
 from benchmarks.papers.parts import CORE_ALONE, GPU_ALONE, LATENCY_PARTITION, MEMORY_PARTITION, MEMORY_SLOWDOWN
 from benchmarks.partition.recurrent_models import CLASSES, branches, encoder_decoder, stacked
-from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -31,14 +30,15 @@ from ensemble_runtime.config import (
     PartitionObjective,
     TensorSpec,
 )
-from ensemble_runtime.devices.binding import bind, release_cores
-from ensemble_runtime.devices.discovery import discover
-from ensemble_runtime.devices.nvidia import find_gpu
-from ensemble_runtime.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.partition.graph import parse_graph
-from ensemble_runtime.partition.planning import CostModel, PartitionPlan, choose_plan, measure_variants
-from ensemble_runtime.partition.schedule import SCARCE
-from ensemble_runtime.partition.search import NoScheduleError
+from ensemble_runtime.models.backends.onnx.model import OnnxModel
+from ensemble_runtime.models.devices.binding import bind, release_cores
+from ensemble_runtime.models.devices.discovery import discover
+from ensemble_runtime.models.devices.nvidia import find_gpu
+from ensemble_runtime.models.partition.execute.executor import PartitionExecutor
+from ensemble_runtime.models.partition.graph import parse_graph
+from ensemble_runtime.models.partition.planning import CostModel, PartitionPlan, choose_plan, measure_variants
+from ensemble_runtime.models.partition.schedule import SCARCE
+from ensemble_runtime.models.partition.search import NoScheduleError
 
 MODELS: dict[str, Callable[[], onnx.ModelProto]] = {
     "GRU 2 x 64, 16 steps": lambda: stacked("GRU", 64, 2, 16),

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from benchmarks.papers.experiment import TOLERANCE, Measurement
 from benchmarks.papers.runner import Outcome
-from ensemblectl.reports.html import ACCENT, MUTED, PRIMARY, SECONDARY, chart, html_page, round_figure, table
+from ensemblectl.util.reports.html import ACCENT, MUTED, PRIMARY, SECONDARY, chart, html_page, round_figure, table
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -23,7 +23,7 @@ from benchmarks.papers.machine import build_stub_driver, list_gpus, uses_stub_dr
 from benchmarks.papers.parts import Part, list_parts
 from benchmarks.papers.report import REHEARSAL_NOTICE, format_status, render_report
 from benchmarks.papers.runner import Outcome, run_part
-from ensemble_runtime.devices.nvidia import Gpu
+from ensemble_runtime.models.devices.nvidia import Gpu
 
 _REHEARSAL_MINUTES = 5
 _GPU_PACKAGES = ("torchvision", "nvidia-cuda-runtime", "nvidia-cudnn")

@@ -23,11 +23,11 @@ import onnx
 from benchmarks.harness.common import Effort, Report, Rounds, alternate, cores, main, progress
 from benchmarks.harness.models import member
 from benchmarks.partition.recurrent_models import Recurrent, stacks
-from ensemble_runtime.backends.base import Model
-from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Partition, PartitionObjective, TensorSpec
-from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_split
-from ensemble_runtime.partition.trial import load_multithreaded
+from ensemble_runtime.models.backends.base import Model
+from ensemble_runtime.models.backends.onnx.model import OnnxModel
+from ensemble_runtime.models.partition.partitioned_model import PartitionedModel, load_split
+from ensemble_runtime.models.partition.trial import load_multithreaded
 
 SHARE, LOSS = 0.8, 1.02
 STARTS = 3

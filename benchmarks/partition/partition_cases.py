@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from ensemble_runtime.partition.schedule import Flow, Link, SchedulingProblem, Task
+from ensemble_runtime.models.partition.schedule import Flow, Link, SchedulingProblem, Task
 
 
 def stacked(

@@ -18,17 +18,23 @@ from benchmarks.harness.common import Effort, Report, cores, main, progress, ver
 from benchmarks.partition.partition_cases import random_graph, stacked
 from benchmarks.partition.recurrent_models import Recurrent, models
 from ensemble_runtime.config import Device, DeviceKind, Partition, PartitionObjective
-from ensemble_runtime.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.partition.graph import Graph, parse_graph
-from ensemble_runtime.partition.planning import Candidate, CostModel, choose_plan, chunk_lengths, measure_variants
-from ensemble_runtime.partition.schedule import (
+from ensemble_runtime.models.partition.execute.executor import PartitionExecutor
+from ensemble_runtime.models.partition.graph import Graph, parse_graph
+from ensemble_runtime.models.partition.planning import (
+    Candidate,
+    CostModel,
+    choose_plan,
+    chunk_lengths,
+    measure_variants,
+)
+from ensemble_runtime.models.partition.schedule import (
     SCARCE,
     Schedule,
     SchedulingProblem,
     SimulatedGpu,
     Task,
 )
-from ensemble_runtime.partition.search import (
+from ensemble_runtime.models.partition.search import (
     MAX_TASKS,
     PLANNING_TOLERANCE,
     NoScheduleError,

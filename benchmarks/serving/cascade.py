@@ -26,10 +26,10 @@ from benchmarks.harness.serving import runtime
 from benchmarks.serving.cascade_members import SIDE, Labels, Rows, convolutional, dense, digits, train
 from ensemble_runtime.config import Cascade, Combination, Datatype, Hosting, Rule, RuntimeConfig, SameAnswer, TensorSpec
 from ensemble_runtime.config.combination import default_stages
-from ensemble_runtime.evaluation.selection import MemberOutputs
-from ensemblectl.evaluate.cascade_fitting import CascadeFitter
-from ensemblectl.evaluate.commands import EvaluatedMember
-from ensemblectl.tuning.configurations import Configuration, Option
+from ensemble_runtime.models.evaluation.selection import MemberOutputs
+from ensemblectl.checking.evaluate.cascade_fitting import CascadeFitter
+from ensemblectl.checking.evaluate.commands import EvaluatedMember
+from ensemblectl.checking.tuning.configurations import Configuration, Option
 
 INPUT = TensorSpec(name="x", datatype=Datatype.FP32, shape=(SIDE * SIDE,))
 MODELS = Path(__file__).parents[1] / "build" / "cascade"

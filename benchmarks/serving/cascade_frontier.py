@@ -10,9 +10,9 @@ import numpy as np
 from benchmarks.serving.cascade import EVALUATED, SUITES, Ensemble
 from benchmarks.serving.cascade_members import CLASSES, digits
 from ensemble_runtime.config import Combination, Datatype, Rule, TensorSpec
-from ensemblectl.evaluate.analysis import evaluate
-from ensemblectl.evaluate.commands import EvaluationRequest
-from ensemblectl.evaluate.rendering import frontier_chart
+from ensemblectl.checking.evaluate.analysis import evaluate
+from ensemblectl.checking.evaluate.commands import EvaluationRequest
+from ensemblectl.checking.evaluate.rendering import frontier_chart
 
 DRAWING = Path(__file__).parents[2] / "docs" / "images/cascades.svg"
 SUITE = SUITES[1]

@@ -22,12 +22,12 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.backends.base import default_cpu_device
-from ensemble_runtime.backends.wrappers import PostprocessedModel
-from ensemble_runtime.combine.outputs import OutputRules, combine_outputs
-from ensemble_runtime.combine.rules.base import ALL_ROWS, combine_at_once
 from ensemble_runtime.config import Combination, Member, TensorSpec
-from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.models.backends.base import default_cpu_device
+from ensemble_runtime.models.backends.wrappers import PostprocessedModel
+from ensemble_runtime.models.combine.outputs import OutputRules, combine_outputs
+from ensemble_runtime.models.combine.rules.base import ALL_ROWS, combine_at_once
+from ensemble_runtime.models.members.loader import load_member
 
 sys.path.append(str(Path(__file__).parents[2] / "tests"))
 from support.detections import assert_same_boxes, fuse_with_reference, make_detections

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from benchmarks.harness.serving import processor_seconds
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.gateway.grpc.messages import INFERENCE_SERVICE, message_class
+from ensemble_runtime.server.gateway.grpc.messages import INFERENCE_SERVICE, message_class
 
 WARM = 1
 """Warm-up seconds before the measurement."""

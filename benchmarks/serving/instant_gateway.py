@@ -14,9 +14,9 @@ import uvloop
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.dispatch.port import COMPLETE, Health, Outcome, RequestOptions
-from ensemble_runtime.gateway.server import serve
-from ensemble_runtime.supervise.listeners import Listeners
+from ensemble_runtime.server.dispatch.port import COMPLETE, Health, Outcome, RequestOptions
+from ensemble_runtime.server.gateway.server import serve
+from ensemble_runtime.server.supervise.listeners import Listeners
 
 ROWS = 4096
 AREA_ROWS = 65_536

@@ -52,7 +52,7 @@ from benchmarks.serving.soak_clients import (
 )
 from ensemble_runtime.config import ApiKeys, Hosting, RuntimeConfig
 from ensemble_runtime.config.sizes import queue_rows
-from ensemble_runtime.gateway.service import BUDGET_BODIES
+from ensemble_runtime.server.gateway.service import BUDGET_BODIES
 
 PAUSE = 5.0
 """Seconds between two kills."""

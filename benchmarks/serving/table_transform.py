@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from ensemble_runtime.config.transforms.python import PythonOptions
-from ensemble_runtime.transforms.base import BatchTransform, Tensors
+from ensemble_runtime.programs.transforms.base import BatchTransform, Tensors
 
 
 class Features(BatchTransform[PythonOptions]):

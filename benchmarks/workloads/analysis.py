@@ -26,7 +26,7 @@ from benchmarks.workloads.analysis_ensembles import (
 )
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, judge, pool
-from ensemble_runtime.evaluation.live_agreement import MirrorResult, VersionComparator
+from ensemble_runtime.models.evaluation.live_agreement import MirrorResult, VersionComparator
 
 MEMBERS = ("first", "second")
 BATCH_ROWS = 32

@@ -16,7 +16,7 @@ import numpy as np
 import pandas as pd
 import shap
 
-from ensemble_runtime.explanations.background import choose_background_rows
+from ensemble_runtime.server.explanations.background import choose_background_rows
 from ensemblectl import Ensemble
 
 REFERENCE_PERMUTATIONS = 60

@@ -34,7 +34,7 @@ from benchmarks.workloads.real import OURS, send_for
 from benchmarks.workloads.real_workloads import run_cli
 from benchmarks.workloads.saved import Saved, serve_saved
 from benchmarks.workloads.saved_functions import flip_photo
-from ensemblectl.optimize.report import OptimizationReport
+from ensemblectl.checking.optimize.report import OptimizationReport
 
 SEARCH = ("--search", "all", "--agreement", "0.98")
 SEEN_PHOTOS = 500

@@ -14,8 +14,8 @@ import pandas as pd
 
 from benchmarks.harness.common import Effort, Report, alternate, main, ratio
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.tables.parsing import ignore_warning
-from ensemble_runtime.tables.table_schema import TableSchema
+from ensemble_runtime.data.tables.parsing import ignore_warning
+from ensemble_runtime.data.tables.table_schema import TableSchema
 from ensemblectl.data.files import TextFormat, find_sources, read_rows
 from ensemblectl.data.sources import read_batches
 

@@ -11,11 +11,11 @@ import numpy as np
 
 from benchmarks.harness.common import Effort, Report, alternate, main, ratio
 from benchmarks.workloads import records_models
-from ensemble_runtime.backends.registry import get_backend
-from ensemble_runtime.backends.trees.model import Forest, identity
-from ensemble_runtime.engines.trees.compiled import CompiledForest
-from ensemble_runtime.engines.trees.compiler import list_instruction_sets
-from ensemble_runtime.engines.trees.nodes import Nodes
+from ensemble_runtime.models.backends.registry import get_backend
+from ensemble_runtime.models.backends.trees.model import Forest, identity
+from ensemble_runtime.models.engines.trees.compiled import CompiledForest
+from ensemble_runtime.models.engines.trees.compiler import list_instruction_sets
+from ensemble_runtime.models.engines.trees.nodes import Nodes
 
 BASELINE = "baseline"
 COLUMNS = 40

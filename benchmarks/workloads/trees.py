@@ -27,15 +27,15 @@ from benchmarks.harness.planned import fresh_profiles
 from benchmarks.harness.servers import Server, ask, free_port, hide_thread_variables, start_up, wait_until_tuned
 from benchmarks.workloads.real_workloads import run_cli
 from ensemble_operator.planner.solve import make_plan
-from ensemble_runtime.backends.base import default_cpu_device, signature_specs
-from ensemble_runtime.backends.registry import get_backend, read_signature
 from ensemble_runtime.config import Member, ModelSource
-from ensemble_runtime.engines.base import ModelTarget
-from ensemble_runtime.engines.registry import optimize_model
-from ensemble_runtime.engines.trees.nodes import flatten_forest
-from ensemble_runtime.engines.trees.onnx import convert_to_onnx
+from ensemble_runtime.models.backends.base import default_cpu_device, signature_specs
+from ensemble_runtime.models.backends.registry import get_backend, read_signature
+from ensemble_runtime.models.engines.base import ModelTarget
+from ensemble_runtime.models.engines.registry import optimize_model
+from ensemble_runtime.models.engines.trees.nodes import flatten_forest
+from ensemble_runtime.models.engines.trees.onnx import convert_to_onnx
 from ensemblectl.data.sample import SampleFile
-from ensemblectl.local.planning import prepare_planning
+from ensemblectl.running.local.planning import prepare_planning
 
 FOLDS, TREES, LEAVES, DEPTH, FEATURES, TRAINING_ROWS = 5, 500, 63, 6, 50, 5000
 ROWS, CONNECTIONS, WARM = 256, 8, 0.5

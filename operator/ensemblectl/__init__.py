@@ -6,7 +6,7 @@ It imports both the control plane and the runtime, and neither imports it. Only 
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ensemblectl.inference import Ensemble, Explanations
+    from ensemblectl.running.inference import Ensemble, Explanations
     from ensemblectl.saving.api import SaveReport, save
 else:
     _MODULES = {"Ensemble": "inference", "Explanations": "inference", "SaveReport": "saving.api", "save": "saving.api"}

@@ -7,18 +7,18 @@ from pathlib import Path
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_runtime.config.transforms.registry import list_transform_types
+from ensemblectl.checking.evaluate.ensemble import EvaluateOptions
+from ensemblectl.checking.evaluate.evaluator import EvaluatorResult
+from ensemblectl.checking.verify.commands import MemberCheck
+from ensemblectl.checking.verify.served_items import ServedItems, compare_results
 from ensemblectl.data.file_layout import FileLayout, Item, Mask
-from ensemblectl.evaluate.ensemble import EvaluateOptions
-from ensemblectl.evaluate.evaluator import EvaluatorResult
-from ensemblectl.init.evidence import Hints
-from ensemblectl.init.importers.base import ImportedEnsemble, ImportedMembers, Importer, ImportRequest
-from ensemblectl.init.importers.registry import find_importer
-from ensemblectl.init.imports import import_ensembles
-from ensemblectl.init.manifest import render_spec
-from ensemblectl.integration_registry import Integration, load_hook
-from ensemblectl.local.models import fetch_transform_file
-from ensemblectl.verify.commands import MemberCheck
-from ensemblectl.verify.served_items import ServedItems, compare_results
+from ensemblectl.importing.init.evidence import Hints
+from ensemblectl.importing.init.importers.base import ImportedEnsemble, ImportedMembers, Importer, ImportRequest
+from ensemblectl.importing.init.importers.registry import find_importer
+from ensemblectl.importing.init.imports import import_ensembles
+from ensemblectl.importing.init.manifest import render_spec
+from ensemblectl.running.local.models import fetch_transform_file
+from ensemblectl.util.integration_registry import Integration, load_hook
 
 __all__ = [
     "EvaluateOptions",

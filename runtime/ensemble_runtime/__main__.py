@@ -82,7 +82,7 @@ def _run_command(command: Command[Any, Any], options: argparse.Namespace) -> int
     if command.forks:
         set_thread_defaults()
     if CACHE in command.options:
-        from ensemble_runtime.storage.artifacts import enable_artifact_cache
+        from ensemble_runtime.data.storage.artifacts import enable_artifact_cache
 
         enable_artifact_cache(options.cache)
     if command.result is NoneType:

@@ -3,10 +3,17 @@
 Importing this module loads NumPy, but no model library and no server, so the operator can import a plug-in too.
 """
 
-from ensemble_runtime.backends.attributes import ModelAttributes, read_attributes
-from ensemble_runtime.backends.base import Array, Model, ModelBackend, cast_output, match_tensors
-from ensemble_runtime.backends.conformance import check_backend
-from ensemble_runtime.combine.rules.base import (
+from ensemble_runtime.commands.base import Command
+from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, OutputKind, Precision, Schema, TensorSpec
+from ensemble_runtime.config.formats import FormatInfo
+from ensemble_runtime.config.model_description import Signature, TensorSignature
+from ensemble_runtime.config.rules import RuleTraits
+from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
+from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.models.backends.attributes import ModelAttributes, read_attributes
+from ensemble_runtime.models.backends.base import Array, Model, ModelBackend, cast_output, match_tensors
+from ensemble_runtime.models.backends.conformance import check_backend
+from ensemble_runtime.models.combine.rules.base import (
     Accumulator,
     BufferedAccumulator,
     CombinationRule,
@@ -17,17 +24,10 @@ from ensemble_runtime.combine.rules.base import (
     WeightedSum,
     normalise_shares,
 )
-from ensemble_runtime.combine.rules.conformance import check_rule
-from ensemble_runtime.commands.base import Command
-from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, OutputKind, Precision, Schema, TensorSpec
-from ensemble_runtime.config.formats import FormatInfo
-from ensemble_runtime.config.model_description import Signature, TensorSignature
-from ensemble_runtime.config.rules import RuleTraits
-from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
-from ensemble_runtime.engines.base import Engine, ModelTarget, UnsupportedBatchError
-from ensemble_runtime.engines.conformance import check_engine
-from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.transforms.base import (
+from ensemble_runtime.models.combine.rules.conformance import check_rule
+from ensemble_runtime.models.engines.base import Engine, ModelTarget, UnsupportedBatchError
+from ensemble_runtime.models.engines.conformance import check_engine
+from ensemble_runtime.programs.transforms.base import (
     WAIT,
     BatchTransform,
     InvalidItemError,
@@ -39,7 +39,7 @@ from ensemble_runtime.transforms.base import (
     Transform,
     TransformContext,
 )
-from ensemble_runtime.transforms.conformance import check_transform
+from ensemble_runtime.programs.transforms.conformance import check_transform
 
 __all__ = [  # noqa: RUF022  # grouped by extension point
     # Shared

@@ -1,6 +1,6 @@
 """The chart's GPU test on a real API server and scheduler, with the hook's environment and its ServiceAccount.
 
-No kubelet runs here, so the tests end the GPU pods and supply their logs. `unit/cli/test_doctor_serving.py` runs the
+No kubelet runs here, so the tests end the GPU pods and supply their logs. `unit/toolkit/cli/test_doctor_serving.py` runs the
 command of those pods.
 """
 
@@ -17,7 +17,7 @@ import pytest
 from kubernetes.config import kube_config
 
 from ensemblectl.cli import gpu_test
-from ensemblectl.client.cluster import Cluster
+from ensemblectl.clients.cluster import Cluster
 from support.chart_values import STATED, of_kind
 from support.testbed.helm import Helm, Object
 from support.testbed.kwok import Kwok, device_class, gpu_node, node, resource_slice
@@ -57,7 +57,7 @@ def expired(monkeypatch: pytest.MonkeyPatch) -> Event:
     """The program's time limit passes when this is set."""
     event = Event()
     clock = SimpleNamespace(monotonic=lambda: 1e9 if event.is_set() else 0.0, sleep=lambda _: event.wait(0.1))
-    monkeypatch.setattr("ensemblectl.doctor.cluster.time", clock)
+    monkeypatch.setattr("ensemblectl.cluster.doctor.cluster.time", clock)
     return event
 
 

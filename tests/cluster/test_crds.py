@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from ensemblectl.init.manifest import render_spec
+from ensemblectl.importing.init.manifest import render_spec
 from support.testbed.client import ApiError, Manifest
 from support.testbed.controlplane import ControlPlane
 

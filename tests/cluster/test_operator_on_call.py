@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ensemble_operator.api.status import ABORT, PROMOTE
-from ensemblectl.client.cluster import Cluster, connect
+from ensemblectl.clients.cluster import Cluster, connect
 from support.testbed.kwok import gpu_node
 from support.testbed.operating import Operator, Space, digest, ensemble, is_ready
 from support.testbed.processes import wait_for

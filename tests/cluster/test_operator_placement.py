@@ -10,7 +10,7 @@ import pytest
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.util.termination_message import pack
-from ensemblectl.score.job import JobOptions, build_scoring_job
+from ensemblectl.running.score.job import JobOptions, build_scoring_job
 from support.testbed.client import ApiError, Manifest
 from support.testbed.kwok import Kwok, gpu_node, node
 from support.testbed.operating import Operator, Space, ensemble, is_ready

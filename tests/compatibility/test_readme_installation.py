@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 import yaml
 
-from ensemble_runtime.versions.pins import parse_release
-from ensemble_runtime.versions.xgboost_files import explain_misreading
+from ensemble_runtime.config.pins import parse_release
+from ensemble_runtime.data.versions.xgboost_files import explain_misreading
 from support.doc_examples import KEEP_VERSIONS, ROOT
 from support.environments import UV
 from support.fixed_profiles import add_fixed_profiles

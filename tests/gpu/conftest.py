@@ -29,9 +29,9 @@ from ensemble_runtime.config import (
     Precision,
     TensorSpec,
 )
-from ensemble_runtime.devices import nvidia
-from ensemble_runtime.devices.binding import bind
-from ensemble_runtime.devices.discovery import discover
+from ensemble_runtime.models.devices import nvidia
+from ensemble_runtime.models.devices.binding import bind
+from ensemble_runtime.models.devices.discovery import discover
 
 _ABLE = "CUDAExecutionProvider" in onnxruntime.get_available_providers() and nvidia.gpus()
 collect_ignore_glob = [] if _ABLE and "PYTEST_XDIST_WORKER" not in os.environ else ["test_*.py"]

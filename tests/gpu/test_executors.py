@@ -1,6 +1,6 @@
 """Stream executors on a GPU, in every format, with and without CUDA graphs.
 
-The same checks run on the CUDA stubs in tests/integration/partition/test_gpu_executors.py.
+The same checks run on the CUDA stubs in tests/integration/runtime/models/partition/test_gpu_executors.py.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from ensemble_runtime.commands.profiling.gpu import GpuProfiler
 from ensemble_runtime.config import IN_FLIGHT, Device
-from ensemble_runtime.devices.cuda import CudaContext
-from ensemble_runtime.engines.cuda.executor import BatchExecutor
-from ensemble_runtime.engines.cuda.memory import DeviceInputs
-from ensemble_runtime.engines.cuda.selection import select_executor
-from ensemble_runtime.profiling.gpu import GpuProfiler
-from ensemble_runtime.workers.instances import GpuInstance
+from ensemble_runtime.models.devices.cuda import CudaContext
+from ensemble_runtime.models.engines.cuda.executor import BatchExecutor
+from ensemble_runtime.models.engines.cuda.memory import DeviceInputs
+from ensemble_runtime.models.engines.cuda.selection import select_executor
+from ensemble_runtime.server.workers.instances import GpuInstance
 from support.gpu.member_checks import (
     FORMATS,
     LARGE,

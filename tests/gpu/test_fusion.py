@@ -1,6 +1,6 @@
 """Fusion groups on a GPU, fused or on separate streams, in every format.
 
-The same checks run on the CUDA stubs in tests/integration/partition/test_gpu_fusion.py.
+The same checks run on the CUDA stubs in tests/integration/runtime/models/partition/test_gpu_fusion.py.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from ensemble_runtime.commands.profiling import ProfileRequest
+from ensemble_runtime.commands.messages.profiling import ProfileRequest
+from ensemble_runtime.commands.profiling.profiler import profile
 from ensemble_runtime.config import Device
-from ensemble_runtime.engines.cuda import fused as module
-from ensemble_runtime.engines.cuda.fused import ConcurrentExecutor
-from ensemble_runtime.profiling.profiler import profile
+from ensemble_runtime.models.engines.cuda import fused as module
+from ensemble_runtime.models.engines.cuda.fused import ConcurrentExecutor
 from support.gpu.member_checks import FORMATS, LARGE, SMALL, GpuGroup, check_group
 
 

@@ -15,8 +15,8 @@ import onnx
 import pytest
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_runtime.backends.onnx.model import OnnxModel
-from ensemble_runtime.commands.profiling import ProfileRequest
+from ensemble_runtime.commands.messages.profiling import ProfileRequest
+from ensemble_runtime.commands.profiling.profiler import profile
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -27,11 +27,11 @@ from ensemble_runtime.config import (
     Precision,
     TensorSpec,
 )
-from ensemble_runtime.devices import nvidia
-from ensemble_runtime.devices.discovery import discover
 from ensemble_runtime.errors import DeviceUnavailableError, OutOfMemoryError
-from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.profiling.profiler import profile
+from ensemble_runtime.models.backends.onnx.model import OnnxModel
+from ensemble_runtime.models.devices import nvidia
+from ensemble_runtime.models.devices.discovery import discover
+from ensemble_runtime.models.members.loader import load_member
 
 
 def test_gpu_is_discovered(gpu: Device) -> None:
@@ -129,14 +129,14 @@ TORCH = """
 import sys
 from pathlib import Path
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, ModelSource, TensorSpec
-from ensemble_runtime.devices.binding import bind
+from ensemble_runtime.models.devices.binding import bind
 path, uuid = Path(sys.argv[1]), sys.argv[2]
 gpu = Device(name="gpu0", kind=DeviceKind.GPU, type="gpu", memory_bytes=2**33, uuid=uuid)
 core = Device(name="cpu0", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**33, cores=(0,))
 print(bind(gpu))
 import numpy as np
 import torch
-from ensemble_runtime.members.loader import load_member as load
+from ensemble_runtime.models.members.loader import load_member as load
 torch.manual_seed(0)
 layers = torch.nn.Conv2d(3, 8, 3), torch.nn.ReLU(), torch.nn.Flatten(), torch.nn.Linear(8 * 30 * 30, 5)
 net = torch.nn.Sequential(*layers).eval()
@@ -177,13 +177,13 @@ TF32 = """
 import json, sys
 from pathlib import Path
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, ModelSource, TensorSpec
-from ensemble_runtime.devices.binding import bind
+from ensemble_runtime.models.devices.binding import bind
 folder, uuid = Path(sys.argv[1]), sys.argv[2]
 gpu = Device(name="gpu0", kind=DeviceKind.GPU, type="gpu", memory_bytes=2**33, uuid=uuid)
 bind(gpu)
 import numpy as np, onnx, torch
 from onnx import TensorProto, helper, numpy_helper
-from ensemble_runtime.members.loader import load_member as load
+from ensemble_runtime.models.members.loader import load_member as load
 rng = np.random.default_rng(0)
 weights, batch = (rng.normal(size=shape).astype(np.float32) for shape in ((1024, 512), (64, 1024)))
 net = torch.nn.Linear(1024, 512, bias=False).eval()
@@ -223,11 +223,11 @@ ASSERTS = """
 import sys
 import numpy as np
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, ModelSource, TensorSpec
-from ensemble_runtime.devices.binding import bind
-from ensemble_runtime.members.validation import check_device
+from ensemble_runtime.models.devices.binding import bind
+from ensemble_runtime.models.members.validation import check_device
 bind(Device(name="gpu0", kind=DeviceKind.GPU, type="gpu", memory_bytes=2**33, uuid=sys.argv[1]))
 import torch
-from ensemble_runtime.backends.torch.model import Argument, TorchSignature as Signature, TorchModel
+from ensemble_runtime.models.backends.torch.model import Argument, TorchSignature as Signature, TorchModel
 x, y = (TensorSpec(name=name, datatype=kind, shape=(1,)) for name, kind in (("x", "INT64"), ("y", "FP32")))
 table = torch.ones(4, device="cuda")
 member = Member(name="m", model=ModelSource(uri="file:///none", format=ModelFormat.TORCH_SCRIPT))

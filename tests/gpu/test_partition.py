@@ -13,15 +13,15 @@ import onnxruntime
 import pytest
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import Device, PartitionObjective
 from ensemble_runtime.errors import OutOfMemoryError
-from ensemble_runtime.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.partition.graph import Placement, parse_graph
-from ensemble_runtime.partition.measure import measure_links, measure_operators
-from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned, load_split
-from ensemble_runtime.partition.rewrite import alternate_layers, split_recurrent, splittable_operators
-from ensemble_runtime.partition.trial import Proposal, mismatch, output_tolerance, reference_batches
+from ensemble_runtime.models.backends.onnx.model import OnnxModel
+from ensemble_runtime.models.partition.execute.executor import PartitionExecutor
+from ensemble_runtime.models.partition.graph import Placement, parse_graph
+from ensemble_runtime.models.partition.measure import measure_links, measure_operators
+from ensemble_runtime.models.partition.partitioned_model import PartitionedModel, load_partitioned, load_split
+from ensemble_runtime.models.partition.rewrite import alternate_layers, split_recurrent, splittable_operators
+from ensemble_runtime.models.partition.trial import Proposal, mismatch, output_tolerance, reference_batches
 from support.partitions import BUILDS, backend_cases, batches, spread, with_weights
 
 MEMORY = PartitionObjective.MEMORY

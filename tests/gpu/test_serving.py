@@ -18,7 +18,7 @@ import pytest
 from tritonclient.utils import InferenceServerException
 
 from ensemble_runtime.config import Device, PartitionObjective
-from ensemble_runtime.devices import nvidia
+from ensemble_runtime.models.devices import nvidia
 
 _PATH = Path(__file__).parents[1] / "integration" / "serve" / "conftest.py"
 _SPEC = importlib.util.spec_from_file_location("serve_conftest", _PATH)

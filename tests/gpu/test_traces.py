@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, ModelSource, Precision, TensorSpec
-from ensemble_runtime.devices.cuda import CudaContext
-from ensemble_runtime.engines.batch_adapter import BatchAdapter
-from ensemble_runtime.engines.cuda.memory import DeviceInputs
-from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.models.devices.cuda import CudaContext
+from ensemble_runtime.models.engines.batch_adapter import BatchAdapter
+from ensemble_runtime.models.engines.cuda.memory import DeviceInputs
+from ensemble_runtime.models.members.loader import load_member
 from support.gpu.member_checks import stream_executor
 
 LENGTH, WIDTH, CLASSES = 5, 6, 3

@@ -24,9 +24,9 @@ NET = """<ir_version: 9, opset_import: ["" : 17]> net (float[N,1,4,4] x) => (flo
 PRELUDE = """
 import ctypes, json, os, sys
 import numpy as np
-from ensemble_runtime.backends.onnx.provider import create_session, session_options
+from ensemble_runtime.models.backends.onnx.provider import create_session, session_options
 from ensemble_runtime.config import Device
-from ensemble_runtime.devices.cuda import CudaContext, Stream
+from ensemble_runtime.models.devices.cuda import CudaContext, Stream
 
 gpu = Device(name="gpu0", kind="GPU", type="stub", memory_bytes=2**33, uuid="GPU-0")
 """

@@ -16,10 +16,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from unittest.mock import patch
 
-from ensemblectl.choices import ImageBuilder, ImagePlatform
-from ensemblectl.push.images.builder import build_image
-from ensemblectl.push.images.context import extract_shared_context, rebase_context
-from ensemblectl.push.images.needs import read_image_versions
+from ensemblectl.cluster.push.images.builder import build_image
+from ensemblectl.cluster.push.images.context import extract_shared_context, rebase_context
+from ensemblectl.cluster.push.images.needs import read_image_versions
+from ensemblectl.util.choices import ImageBuilder, ImagePlatform
 from support.autogluon_predictors import REQUIREMENT
 from support.environments import CACHE, UV
 from support.installations import list_cpu_requirements, provide_standalone_python

@@ -16,9 +16,9 @@ ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*/README.md")])
 
 CHECKED_IN = {
-    "curl": "tests/integration/cli/test_docs_typed.py",
-    "ensemblectl": "tests/integration/cli/test_docs_typed.py",
-    "ensemble-runtime": "tests/integration/cli/test_docs_typed.py",
+    "curl": "tests/integration/toolkit/cli/test_docs_typed.py",
+    "ensemblectl": "tests/integration/toolkit/cli/test_docs_typed.py",
+    "ensemble-runtime": "tests/integration/toolkit/cli/test_docs_typed.py",
     "helm": "tests/cluster/test_docs_in_a_cluster.py",
     "kubectl": "tests/cluster/test_docs_in_a_cluster.py",
     "make": "tests/unit/docs/test_commands.py",

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from ensemble_runtime.engines import autotune
-from ensemble_runtime.engines.fusion.group import FusionGroup
-from ensemble_runtime.engines.guard import unwrap_engine
-from ensemble_runtime.engines.registry import load_engine
+from ensemble_runtime.models.engines import autotune
+from ensemble_runtime.models.engines.fusion.group import FusionGroup
+from ensemble_runtime.models.engines.guard import unwrap_engine
+from ensemble_runtime.models.engines.registry import load_engine
 
 
 def build_with(name: str, target: object) -> Any:

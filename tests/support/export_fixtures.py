@@ -14,15 +14,15 @@ from typer.testing import CliRunner
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.manifests.runtime_config import to_runtime_member
-from ensemble_runtime.backends.base import default_cpu_device
-from ensemble_runtime.combine.outputs import combine_outputs
-from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.models.backends.base import default_cpu_device
+from ensemble_runtime.models.combine.outputs import combine_outputs
+from ensemble_runtime.models.members.loader import load_member
 from ensemblectl.cli.main import app
-from ensemblectl.describe.models import describe
-from ensemblectl.export import models as exporter
-from ensemblectl.export import run as export_command
-from ensemblectl.export.commands import EXPORT_MANY
-from ensemblectl.init import generate as init_command
+from ensemblectl.importing.describe.models import describe
+from ensemblectl.importing.export import models as exporter
+from ensemblectl.importing.export import run as export_command
+from ensemblectl.importing.export.commands import EXPORT_MANY
+from ensemblectl.importing.init import generate as init_command
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ import signal
 import time
 from pathlib import Path
 
-from ensemble_runtime.engines.base import Engine
+from ensemble_runtime.models.engines.base import Engine
 
 
 def install(folder: Path, name: str, engine: str) -> dict[str, str]:
@@ -65,7 +65,7 @@ class LargeValuesFusionEngine(LargeValuesEngine):
     """The same for a fused group."""
 
     def build(self, target):
-        from ensemble_runtime.members.fusion import SequentialModel
+        from ensemble_runtime.models.members.fusion import SequentialModel
 
         self._model = SequentialModel(target.models)
         return self
@@ -77,7 +77,7 @@ class LargeValuesStreamEngine(CpuEngine):
     def build(self, target):
         import onnx
 
-        from ensemble_runtime.engines.cuda.onnx_graphs import OnnxCompiler
+        from ensemble_runtime.models.engines.cuda.onnx_graphs import OnnxCompiler
 
         model = target.read_graph()
         (name,) = target.input_names
@@ -93,8 +93,8 @@ class StreamEngine(CpuEngine):
     """Captures CUDA graphs, whose replay then raises or does nothing."""
 
     def build(self, target):
-        from ensemble_runtime.devices.cuda import CudaContext
-        from ensemble_runtime.engines.cuda.onnx_graphs import OnnxCompiler
+        from ensemble_runtime.models.devices.cuda import CudaContext
+        from ensemble_runtime.models.engines.cuda.onnx_graphs import OnnxCompiler
 
         if _read_fault() == "crash":  # an illegal memory access during the capture ends the context
             cuda = CudaContext()

@@ -9,7 +9,7 @@ from typing import Any
 import yaml
 
 from ensemble_operator.manifests.transforms import get_transform_key
-from ensemblectl.manifest_file import read_manifest
+from ensemblectl.util.manifests.files import read_manifest
 
 OPENVINO = "onnx.cpu.openvino"
 """The engine that autotuning selects for most networks on a CPU."""

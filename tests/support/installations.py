@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 from packaging.requirements import Requirement
 
-from ensemblectl.local.training.requirements import substitute_cpu_build
+from ensemblectl.running.local.training.requirements import substitute_cpu_build
 from support.doc_examples import ROOT
 from support.environments import CACHE, UV
 from support.main_job import run

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ensemblectl.client import load_generator
+from ensemblectl.clients.gateway import load_generator
 
 RESPONSES_PER_SECOND = 64
 

@@ -13,8 +13,8 @@ from onnx import numpy_helper
 from onnx.backend.test.case import node as node_cases
 
 from ensemble_runtime.config import Partition
-from ensemble_runtime.partition.graph import Graph, Placement
-from ensemble_runtime.partition.planning import CostModel, PartitionPlan, choose_plan, measure_variants
+from ensemble_runtime.models.partition.graph import Graph, Placement
+from ensemble_runtime.models.partition.planning import CostModel, PartitionPlan, choose_plan, measure_variants
 
 
 def spread(graph: Graph, seed: int) -> Placement:

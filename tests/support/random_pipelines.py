@@ -19,13 +19,13 @@ from sklearn.compose import ColumnTransformer
 from sklearn.impute import SimpleImputer
 from sklearn.pipeline import make_pipeline, make_union
 
-from ensemble_runtime.backends.trees.model import TabularModel
-from ensemble_runtime.backends.trees.sklearn import describe_estimator
 from ensemble_runtime.config import Member, TensorSpec
-from ensemble_runtime.engines.base import ModelTarget
-from ensemble_runtime.engines.pipelines.engine import PipelineEngine
-from ensemble_runtime.engines.pipelines.step import CHECKED_BATCHES
-from ensemble_runtime.tables.unknown_categories import collect_unknown_categories, find_unknown_rows
+from ensemble_runtime.data.tables.unknown_categories import collect_unknown_categories, find_unknown_rows
+from ensemble_runtime.models.backends.trees.model import TabularModel
+from ensemble_runtime.models.backends.trees.sklearn import describe_estimator
+from ensemble_runtime.models.engines.base import ModelTarget
+from ensemble_runtime.models.engines.pipelines.engine import PipelineEngine
+from ensemble_runtime.models.engines.pipelines.step import CHECKED_BATCHES
 
 NUMBERS = {"size": "Float", "price": "Float", "unset": "Float", "rooms": "Integer", "is_new": "Boolean"}
 TEXTS = ["city", "kind"]

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
-from ensemble_runtime.transforms.base import (
+from ensemble_runtime.programs.transforms.base import (
     WAIT,
     BatchTransform,
     InvalidItemError,

@@ -21,7 +21,7 @@ from PIL import Image
 from prometheus_client.parser import text_string_to_metric_families
 
 from ensemblectl import Ensemble
-from ensemblectl.local.serving import find_free_port
+from ensemblectl.running.local.serving import find_free_port
 from support.testbed.processes import wait_for
 
 

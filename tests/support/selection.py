@@ -34,7 +34,7 @@ REQUIRED = (
     "tests/cluster/machines/test_verified_blend.py",
     # The released interfaces, and the files that releases have stored.
     "tests/integration/stored/",
-    "tests/unit/manifests/test_previous_runtime.py",
+    "tests/unit/operator/manifests/test_previous_runtime.py",
     "tests/unit/stored/",
     "tests/unit/surface/",
 )

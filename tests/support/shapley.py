@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.explanations.background import encode_background
+from ensemble_runtime.server.explanations.background import encode_background
 
 
 def compute_exact_values(predict: Callable[[np.ndarray], np.ndarray], columns: int) -> np.ndarray:

@@ -18,8 +18,8 @@ import onnx
 import yaml
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemblectl.init.evidence import Hints
-from ensemblectl.init.generate import generate_manifest
+from ensemblectl.importing.init.evidence import Hints
+from ensemblectl.importing.init.generate import generate_manifest
 
 MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 Reply = tuple[int, Mapping[str, str], bytes]

@@ -13,11 +13,11 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.dispatch.batching import Batcher
-from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, Semaphore
-from ensemble_runtime.shm.member_queue import QueueConsumer
-from ensemble_runtime.shm.rings import Entries, Ring
+from ensemble_runtime.server.dispatch.batching import Batcher
+from ensemble_runtime.server.shm.arena import Arena
+from ensemble_runtime.server.shm.doorbells import Doorbell, Doorbells, Semaphore
+from ensemble_runtime.server.shm.member_queue import QueueConsumer
+from ensemble_runtime.server.shm.rings import Entries, Ring
 
 
 def make_config(**changes: Any) -> RuntimeConfig:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import zipfile
 
-from ensemble_runtime.functions.project.index import INDEX_ENTRY, Entry, ProjectIndex
+from ensemble_runtime.programs.functions.project.index import INDEX_ENTRY, Entry, ProjectIndex
 from ensemblectl.saving.observing.predict.reference import Reference
 from ensemblectl.saving.project.files.access import Accesses
 from ensemblectl.saving.project.messages import Request, Survey

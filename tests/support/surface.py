@@ -185,8 +185,8 @@ def _resolved(node: dict[str, Any], defs: dict[str, Any]) -> dict[str, Any]:
 
 def _endpoints() -> Iterator[Line]:
     from ensemble_runtime.config import Serving
-    from ensemble_runtime.gateway.http.app import build_app
-    from ensemble_runtime.gateway.protocol.parser import REQUEST_PARAMETERS, SIGNALS
+    from ensemble_runtime.server.gateway.http.app import build_app
+    from ensemble_runtime.server.gateway.protocol.parser import REQUEST_PARAMETERS, SIGNALS
 
     config = SimpleNamespace(shard=None, transforms=None, serving=Serving())
     inference: Any = SimpleNamespace(config=config, pipeline=None, clients=None)
@@ -202,8 +202,8 @@ def _endpoints() -> Iterator[Line]:
 def _metrics() -> Iterator[Line]:
     """Yield the runtime's and the operator's metrics with their labels, including the optional ones."""
     from ensemble_operator.controller.metrics import EnsembleState, Metrics
-    from ensemble_runtime.gateway.telemetry.counters import RequestCounters
-    from ensemble_runtime.gateway.telemetry.prometheus import EnsembleCollector
+    from ensemble_runtime.server.gateway.telemetry.counters import RequestCounters
+    from ensemble_runtime.server.gateway.telemetry.prometheus import EnsembleCollector
 
     config = SimpleNamespace(name="", version="", serving=SimpleNamespace(prediction_log=True), explanation=True)
     pipeline: Any = SimpleNamespace(config=config, in_flight=0, health=_build_health)
@@ -228,7 +228,7 @@ def _metrics() -> Iterator[Line]:
 
 def _build_health() -> Any:
     """Return the health of a server that uses every feature with metrics of its own."""
-    from ensemble_runtime.dispatch.port import Agreement, CellStatus, Health, RemoteStatus, TransformWorkerStatus
+    from ensemble_runtime.server.dispatch.port import Agreement, CellStatus, Health, RemoteStatus, TransformWorkerStatus
 
     cell = CellStatus("device", "member", 1, "Ready", os.getpid(), 0, 0, 0, 0.0, 0, "")
     cell = replace(cell, engines=("engine",), demoted_engines=("demoted",), verification="Verified")

@@ -16,22 +16,22 @@ from typer.testing import CliRunner
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.manifests.runtime_config import to_runtime_member
-from ensemble_runtime.backends.base import Model, default_cpu_device
-from ensemble_runtime.backends.checks import warm_up
-from ensemble_runtime.combine.outputs import combine_outputs
 from ensemble_runtime.config import Engines
-from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.members.postprocess import read_outputs
-from ensemble_runtime.tables.columns import map_columns
-from ensemble_runtime.tables.table_schema import TableSchema
+from ensemble_runtime.data.tables.columns import map_columns
+from ensemble_runtime.data.tables.table_schema import TableSchema
+from ensemble_runtime.models.backends.base import Model, default_cpu_device
+from ensemble_runtime.models.backends.checks import warm_up
+from ensemble_runtime.models.combine.outputs import combine_outputs
+from ensemble_runtime.models.members.loader import load_member
+from ensemble_runtime.models.members.postprocess import read_outputs
 from ensemblectl.cli.main import app
 from ensemblectl.data.files import TextFormat, find_sources, read_selected
-from ensemblectl.describe.commands import RESOLVE, UNPACK
-from ensemblectl.describe.models import describe
-from ensemblectl.describe.sources import resolve_source
-from ensemblectl.describe.unpacking import unpack_ensemble
-from ensemblectl.init import generate as init_command
-from ensemblectl.init.importers import scikit_learn, unpacking
+from ensemblectl.importing.describe.commands import RESOLVE, UNPACK
+from ensemblectl.importing.describe.models import describe
+from ensemblectl.importing.describe.sources import resolve_source
+from ensemblectl.importing.describe.unpacking import unpack_ensemble
+from ensemblectl.importing.init import generate as init_command
+from ensemblectl.importing.init.importers import scikit_learn, unpacking
 
 
 @dataclass

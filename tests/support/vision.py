@@ -12,8 +12,8 @@ import numpy as np
 from PIL import Image
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_runtime.transforms.chain import Chain
-from ensemble_runtime.transforms.registry import load_chain
+from ensemble_runtime.programs.transforms.chain import Chain
+from ensemble_runtime.programs.transforms.registry import load_chain
 
 Document = Mapping[str, Any]
 

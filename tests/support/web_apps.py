@@ -14,7 +14,7 @@ from pathlib import Path
 
 import requests
 
-from ensemblectl.local.serving import find_free_port
+from ensemblectl.running.local.serving import find_free_port
 from support.projects import Project
 from support.testbed.processes import wait_for
 

@@ -6,7 +6,7 @@ A runtime rejects unknown fields, subcommands and flags, and ignores unknown env
 - A manifest field that reaches the runtime is listed in `NEWER_FIELDS`.
 - Anything that the operator adds by itself depends on `PodSettings.runtime_release`.
 
-`tests/unit/manifests/test_previous_runtime.py` checks both with the sources of those releases.
+`tests/unit/operator/manifests/test_previous_runtime.py` checks both with the sources of those releases.
 """
 
 from __future__ import annotations

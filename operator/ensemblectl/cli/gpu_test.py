@@ -12,9 +12,9 @@ from ensemble_operator.api.placement import Placement
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.inventory.static import StaticInventory, parse_static_inventory
 from ensemble_runtime.errors import EnsembleError, ManifestError
-from ensemblectl.client.cluster import connect
-from ensemblectl.doctor.cluster import GpuTest, check_cluster
-from ensemblectl.doctor.rendering import format_finding
+from ensemblectl.clients.cluster import connect
+from ensemblectl.cluster.doctor.cluster import GpuTest, check_cluster
+from ensemblectl.cluster.doctor.rendering import format_finding
 
 
 def main() -> int:

@@ -11,13 +11,13 @@ from pathlib import Path
 from ensemble_operator.api.manifest import Manifest
 from ensemble_runtime.config.transforms.functions import REHEARSAL_VARIABLE
 from ensemble_runtime.config.transforms.spec import find_functions_options
+from ensemble_runtime.data.versions.installed import read_installed_versions
 from ensemble_runtime.errors import EnsembleError, VerificationError
-from ensemble_runtime.versions.installed import read_installed_versions
+from ensemblectl.checking.verify.members import start_server
+from ensemblectl.checking.verify.saved import read_current_results, verify_saved
+from ensemblectl.cluster.push.images.check import MANIFEST_FILE, CheckReport
 from ensemblectl.errors import RuntimeEndedError
-from ensemblectl.manifest_file import read_manifest
-from ensemblectl.push.images.check import MANIFEST_FILE, CheckReport
-from ensemblectl.verify.members import start_server
-from ensemblectl.verify.saved import read_current_results, verify_saved
+from ensemblectl.util.manifests.files import read_manifest
 
 
 def run_stored_check(manifest: Manifest) -> str:

@@ -15,15 +15,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ensemble_runtime.errors import EnsembleError
-from ensemblectl.choices import (
-    ImageBuilder,
-    ImagePlatform,
-    ImageVariant,
-    Normalization,
-    PixelRange,
-    ScoreFormat,
-    SearchPart,
-)
 from ensemblectl.cli.help import reflow_help
 from ensemblectl.cli.options import (
     DATA_PANEL,
@@ -56,11 +47,20 @@ from ensemblectl.cli.options import (
     parse_shapes,
 )
 from ensemblectl.cli.output import OutputFormat, check_html_path, show_messages_on_stderr
-from ensemblectl.messages import detail, note, summarize_messages
+from ensemblectl.util.choices import (
+    ImageBuilder,
+    ImagePlatform,
+    ImageVariant,
+    Normalization,
+    PixelRange,
+    ScoreFormat,
+    SearchPart,
+)
+from ensemblectl.util.messages import detail, note, summarize_messages
 
 if TYPE_CHECKING:
     from ensemble_operator.api.manifest import Manifest
-    from ensemblectl.client.explanations import ExplanationTarget
+    from ensemblectl.clients.gateway.explanations import ExplanationTarget
     from ensemblectl.data.inputs import DataOptions
     from ensemblectl.data.sample import SampleFile
 
@@ -143,7 +143,7 @@ def _data_options(
 
 
 def _choose_explanation(explain: bool, output: str | None, class_name: str | None) -> ExplanationTarget | None:
-    from ensemblectl.client.explanations import ExplanationTarget
+    from ensemblectl.clients.gateway.explanations import ExplanationTarget
 
     is_requested = explain or output is not None or class_name is not None
     return ExplanationTarget(output, class_name) if is_requested else None
@@ -155,8 +155,8 @@ def _select_environment(manifest: Path | None, training_env: bool) -> None:
         return
     if manifest is None:
         raise typer.BadParameter("needs a manifest", param_hint="--training-env")
-    from ensemblectl.local.training.selection import list_trained_models, use_training_environment
-    from ensemblectl.manifest_file import read_manifest
+    from ensemblectl.running.local.training.selection import list_trained_models, use_training_environment
+    from ensemblectl.util.manifests.files import read_manifest
 
     use_training_environment(list_trained_models(read_manifest(manifest, to_evaluate=True).ensemble.spec))
 
@@ -175,7 +175,7 @@ def global_options(
     ] = False,
 ) -> None:
     """Handle the options that all commands share."""
-    from ensemblectl.host.pool import HOSTS
+    from ensemblectl.clients.host.pool import HOSTS
 
     context.with_resource(HOSTS.keep_alive())
 
@@ -438,13 +438,13 @@ def init(
         ensemblectl init rerankers/ --text --shape text=2 > ensemble.yaml
     """
     from ensemblectl.data.items import is_item_data
-    from ensemblectl.guesses import record_guesses
-    from ensemblectl.init.background import add_background
-    from ensemblectl.init.decisions import Decisions
-    from ensemblectl.init.evidence import Hints
-    from ensemblectl.init.generate import ImageOptions, generate_manifest, parse_rule, report_decisions
-    from ensemblectl.init.inputs.sample_file import add_sample
-    from ensemblectl.init.outputs.scales import compare_scales
+    from ensemblectl.importing.init.background import add_background
+    from ensemblectl.importing.init.decisions import Decisions
+    from ensemblectl.importing.init.evidence import Hints
+    from ensemblectl.importing.init.generate import ImageOptions, generate_manifest, parse_rule, report_decisions
+    from ensemblectl.importing.init.inputs.sample_file import add_sample
+    from ensemblectl.importing.init.outputs.scales import compare_scales
+    from ensemblectl.util.manifests.guesses import record_guesses
 
     _check_image_options(image, normalize, text)
     images = None if image is None else ImageOptions(parse_image_size(image), normalize)
@@ -463,8 +463,8 @@ def init(
         hints = add_sample(hints, data, text_format, labels)
     shapes = parse_shapes(shape or [])
     if training_env:
-        from ensemblectl.init.training_versions import find_trained_models
-        from ensemblectl.local.training.selection import use_training_environment
+        from ensemblectl.importing.init.training_versions import find_trained_models
+        from ensemblectl.running.local.training.selection import use_training_environment
 
         use_training_environment(find_trained_models(files, allow_pickle=allow_pickle))
 
@@ -474,7 +474,7 @@ def init(
     def verify(manifest: Manifest) -> None:
         if data is None or no_verify:
             return
-        from ensemblectl.verify.run import verify_new_manifest
+        from ensemblectl.checking.verify.run import verify_new_manifest
 
         inspect = partial(compare_scales, hints, decisions)
         result[:] = verify_new_manifest(
@@ -486,7 +486,7 @@ def init(
         if data is None or no_verify:
             detail("JPEGs are decoded in full; --data PHOTOS checks whether they can be decoded at a reduced size")
             return False
-        from ensemblectl.verify.run import verify_new_decoding
+        from ensemblectl.checking.verify.run import verify_new_decoding
 
         return verify_new_decoding(manifest, data)
 
@@ -559,7 +559,7 @@ def export(
 
         ensemblectl init photos --image any > ensemble.yaml
     """
-    from ensemblectl.export.run import export_models
+    from ensemblectl.importing.export.run import export_models
 
     options = {"arch": arch, "shapes": parse_shapes(shape or []), "prefix": prefix, "base": base}
     export_models(repositories, to, options)
@@ -633,11 +633,11 @@ def verify(
 
         ensemblectl verify http://127.0.0.1:8000 --data rows.csv --expected notebook.csv
     """
+    from ensemblectl.checking.verify.rows import RowSource
+    from ensemblectl.checking.verify.run import VerifyOptions
+    from ensemblectl.checking.verify.saved import read_saved_results
     from ensemblectl.cli.commands.verify import show_saved_verification, show_verification
-    from ensemblectl.manifest_file import read_manifest
-    from ensemblectl.verify.rows import RowSource
-    from ensemblectl.verify.run import VerifyOptions
-    from ensemblectl.verify.saved import read_saved_results
+    from ensemblectl.util.manifests.files import read_manifest
 
     is_url = "://" in address
     if data is None:
@@ -898,8 +898,8 @@ def partition(
         ensemblectl partition model.onnx --devices gpu,cpu --shape x=1,64,256 --html partition.html
     """
     from ensemble_runtime.config import Partition, PartitionObjective
+    from ensemblectl.checking.partition.run import partition_model
     from ensemblectl.cli.commands.partition import show_partition
-    from ensemblectl.partition.run import partition_model
 
     if objective is PartitionGoal.MEMORY and latency_ms is None:
         raise typer.BadParameter("objective Memory needs --latency-ms", param_hint="--objective")
@@ -976,7 +976,7 @@ def predict(
         ensemblectl predict http://127.0.0.1:8000 --data rows.npz --members --save outputs.npz
     """
     from ensemblectl.cli.commands.predict import show_predictions
-    from ensemblectl.predict.run import PredictOptions
+    from ensemblectl.running.predict.run import PredictOptions
 
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
     parameters = {name: True for name, flag in (("return_members", members), ("disagreement", disagreement)) if flag}
@@ -1067,7 +1067,7 @@ def score(
         ensemblectl score ensemble.yaml --data photos/ --disagreement --out scores/
     """
     from ensemblectl.cli.commands.score import score_locally
-    from ensemblectl.score.options import ScoreOptions
+    from ensemblectl.running.score.options import ScoreOptions
 
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
     target = _choose_explanation(explain, explain_output, explain_class)
@@ -1079,8 +1079,8 @@ def score(
         raise typer.BadParameter("a Job runs the versions of its image; pass --image", param_hint="--training-env")
     if cluster:
         from ensemblectl.cli.commands.score_job import score_on_cluster
-        from ensemblectl.score.cluster import ClusterOptions
-        from ensemblectl.score.job import JobOptions
+        from ensemblectl.running.score.cluster import ClusterOptions
+        from ensemblectl.running.score.job import JobOptions
 
         where = ClusterOptions(JobOptions(parallelism or 1, *job[1:]), context, namespace, dry_run)
         sys.exit(score_on_cluster(file, options.to_args(), data, out, profiles or [], where, output))
@@ -1176,8 +1176,8 @@ def evaluate(
 
         ensemblectl evaluate ensemble.yaml --log predictions --labels labels.csv --write
     """
+    from ensemblectl.checking.evaluate.ensemble import EvaluateOptions, has_tunable_cascade
     from ensemblectl.cli.commands.evaluate import show_evaluation
-    from ensemblectl.evaluate.ensemble import EvaluateOptions, has_tunable_cascade
 
     source = data or log
     if source is None or (data and log):
@@ -1254,8 +1254,8 @@ def optimize(
 
         ensemblectl optimize photos.yaml --data photos/ --labels classes.csv --search precisions,cascade
     """
+    from ensemblectl.checking.optimize.run import OptimizeOptions
     from ensemblectl.cli.commands.optimize import show_optimization
-    from ensemblectl.optimize.run import OptimizeOptions
 
     reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
     options = OptimizeOptions(data, labels, target, reading, agreement, tolerance, max_rows, _parse_search(search))
@@ -1377,7 +1377,7 @@ def push(
         ensemblectl push ensemble.yaml oci://registry.example.com/models/churn > deploy/churn.yaml
     """
     from ensemblectl.cli.commands.push import push_ensemble
-    from ensemblectl.push.images.selection import ImageOptions
+    from ensemblectl.cluster.push.images.selection import ImageOptions
 
     images = ImageOptions(image, build_image, build_context, builder, base_image, platform, variant)
     push_ensemble(file, destination, images, secret=secret, dry_run=dry_run, discards_writes=discard_writes)
@@ -1402,7 +1402,7 @@ def status(
         ensemblectl status digits -n vision -o json
     """
     from ensemblectl.cli.commands.status import show_fleet_status, show_status
-    from ensemblectl.client.cluster import connect
+    from ensemblectl.clients.cluster import connect
 
     if all_namespaces and name is not None:
         raise typer.BadParameter("expected either a name or --all-namespaces")
@@ -1419,7 +1419,7 @@ def inventory(context: ContextOption = None, output: OutputOption = OutputFormat
     Requires permission to list nodes, and pods in all namespaces. A static inventory is ignored.
     """
     from ensemblectl.cli.commands.inventory import show_inventory
-    from ensemblectl.client.cluster import connect
+    from ensemblectl.clients.cluster import connect
 
     show_inventory(connect(context, None), output)
 
@@ -1432,7 +1432,7 @@ def explain(
 ) -> None:
     """Explain the plan of a deployed ensemble, and why it is pending or unhealthy."""
     from ensemblectl.cli.commands.explain import show_explanation
-    from ensemblectl.client.cluster import connect
+    from ensemblectl.clients.cluster import connect
 
     show_explanation(connect(context, namespace), name, output)
 
@@ -1444,7 +1444,7 @@ def restart(name: NameArgument, namespace: NamespaceOption = None, context: Cont
 
         ensemblectl restart digits && kubectl wait ie/digits --for=condition=UpToDate --timeout=10m
     """
-    from ensemblectl.client.cluster import connect
+    from ensemblectl.clients.cluster import connect
 
     connect(context, namespace).restart(name)
     typer.echo(f"restarting {name}", err=True)
@@ -1469,7 +1469,7 @@ def upgrade(
         ensemblectl upgrade digits && ensemblectl upgrade --all-namespaces
     """
     from ensemblectl.cli.commands.upgrade import upgrade_ensembles
-    from ensemblectl.client.cluster import connect
+    from ensemblectl.clients.cluster import connect
 
     if bool(names) == (everything or all_namespaces):
         raise typer.BadParameter("expected either names, or --all or --all-namespaces")
@@ -1484,7 +1484,7 @@ def promote(name: NameArgument, namespace: NamespaceOption = None, context: Cont
 
         ensemblectl status digits && ensemblectl promote digits
     """
-    from ensemblectl.client.cluster import connect
+    from ensemblectl.clients.cluster import connect
 
     typer.echo(f"promoting version {connect(context, namespace).decide_rollout(name, 'promote')} of {name}", err=True)
 
@@ -1496,7 +1496,7 @@ def abort(name: NameArgument, namespace: NamespaceOption = None, context: Contex
 
         ensemblectl abort digits
     """
-    from ensemblectl.client.cluster import connect
+    from ensemblectl.clients.cluster import connect
 
     typer.echo(f"aborting version {connect(context, namespace).decide_rollout(name, 'abort')} of {name}", err=True)
 
@@ -1527,9 +1527,9 @@ def main() -> None:
     """Run `ensemblectl`."""
     if sys.argv[1:2] == ["up"] and sys.platform == "linux":
         # The server's imports decide the time of its first response, and parsing the options alone takes 0.1 s.
-        from ensemblectl.host.pool import HOSTS
+        from ensemblectl.clients.host.pool import HOSTS
 
-        HOSTS.start_host(["ensemble_runtime.gateway.command"])
+        HOSTS.start_host(["ensemble_runtime.commands.serve"])
     run(app, "ensemblectl")
 
 

@@ -11,8 +11,8 @@ from typing import Annotated
 import typer
 
 from ensemble_runtime.errors import ManifestError
-from ensemblectl.choices import PixelRange
 from ensemblectl.cli.output import OutputFormat
+from ensemblectl.util.choices import PixelRange
 
 _MAX_IMAGE_SIZE = 8192
 

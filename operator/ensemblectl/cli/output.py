@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from ensemble_runtime.errors import DataError
 from ensemblectl.cli.progress_log import ProgressLog
-from ensemblectl.json_text import to_json
-from ensemblectl.messages import logger, note, set_progress_display
-from ensemblectl.reports.terminal import stdout_console
+from ensemblectl.util.json_text import to_json
+from ensemblectl.util.messages import logger, note, set_progress_display
+from ensemblectl.util.reports.terminal import stdout_console
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

@@ -7,7 +7,7 @@ import time
 from dataclasses import dataclass
 from typing import Any, Self
 
-from ensemblectl.messages import announce
+from ensemblectl.util.messages import announce
 
 INTERVAL_SECONDS = 15.0
 """A shorter step logs nothing."""

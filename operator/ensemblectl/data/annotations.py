@@ -12,16 +12,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.data.tables.columns import find_columns
+from ensemble_runtime.data.tables.decoding import decode_text
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.columns import find_columns
-from ensemble_runtime.tables.decoding import decode_text
-from ensemble_runtime.vision.image_files import open_image
-from ensemblectl.client.files import to_object_array
+from ensemble_runtime.util.images.image_files import open_image
+from ensemblectl.clients.gateway.files import to_object_array
 from ensemblectl.data.files import TextFormat, read_bytes, read_rows
 from ensemblectl.data.images import ImageFolder, list_images
 from ensemblectl.data.readers.values import fill_gaps
-from ensemblectl.messages import format_names, note
-from ensemblectl.reports.html import natural
+from ensemblectl.util.messages import format_names, note
+from ensemblectl.util.reports.html import natural
 
 Array = NDArray[Any]
 Data = Mapping[str, Array] | ImageFolder

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import ColumnType
-from ensemble_runtime.tables.csv_tables import CsvReader
-from ensemble_runtime.tables.parsing import MISSING_VALUES, Warn, ignore_warning, warn_of_stray_text
-from ensemblectl.authoring.column_types import ColumnTypeError, find_type_of_dtype, infer_type_of_values
+from ensemble_runtime.data.tables.csv_tables import CsvReader
+from ensemble_runtime.data.tables.parsing import MISSING_VALUES, Warn, ignore_warning, warn_of_stray_text
 from ensemblectl.data.readers.arrow_tables import ArrowReader
 from ensemblectl.data.readers.formats import TextFormat
 from ensemblectl.data.readers.partitions import PartitionedReader
 from ensemblectl.data.sources import Source, read_all_columns
+from ensemblectl.data.type_inference import ColumnTypeError, find_type_of_dtype, infer_type_of_values
 
 _DATE = re.compile(r"\d{4}-\d{2}-\d{2}")
 _TIMESTAMP = re.compile(r"\d{4}-\d{2}-\d{2}([T ]\d{2}:\d{2}(:\d{2}([.,]\d+)?)?(Z|[+-]\d{2}(:?\d{2})?)?)?")

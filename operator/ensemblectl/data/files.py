@@ -15,21 +15,21 @@ from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ensemble_runtime.data.tables.parsing import TextColumns, Warn, no_text_columns
+from ensemble_runtime.data.tables.table_schema import TableSchema
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.parsing import TextColumns, Warn, no_text_columns
-from ensemble_runtime.tables.table_schema import TableSchema
 from ensemble_runtime.util.installation import suggest_extras
-from ensemblectl.client.files import to_object_array
-from ensemblectl.client.inference import holds_json, is_ragged
-from ensemblectl.client.results import list_rows
+from ensemblectl.clients.gateway.files import to_object_array
+from ensemblectl.clients.gateway.inference import holds_json, is_ragged
+from ensemblectl.clients.gateway.results import list_rows
 from ensemblectl.data.column_types import FileColumn, read_typed_columns
 from ensemblectl.data.images import ImageFolder
 from ensemblectl.data.listing import list_files
 from ensemblectl.data.readers.formats import TextFormat as TextFormat
 from ensemblectl.data.readers.formats import get_format, import_pyarrow
 from ensemblectl.data.sources import Source, read_all_columns, read_selected_columns
-from ensemblectl.json_text import to_json
-from ensemblectl.messages import note
+from ensemblectl.util.json_text import to_json
+from ensemblectl.util.messages import note
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -12,19 +12,19 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
+from ensemble_runtime.data.tables.batches import Batch, Selection
+from ensemble_runtime.data.tables.columns import find_columns, format_names, list_columns_of_types, list_json_columns
+from ensemble_runtime.data.tables.file_records import KnownColumns, RecordBatch
+from ensemble_runtime.data.tables.parsing import Warn, ignore_warning
+from ensemble_runtime.data.tables.table_schema import match_ids
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.batches import Batch, Selection
-from ensemble_runtime.tables.columns import find_columns, format_names, list_columns_of_types, list_json_columns
-from ensemble_runtime.tables.file_records import KnownColumns, RecordBatch
-from ensemble_runtime.tables.parsing import Warn, ignore_warning
-from ensemble_runtime.tables.table_schema import match_ids
-from ensemblectl.client.server import ServedModel
+from ensemblectl.clients.gateway.server import ServedModel
 from ensemblectl.data.inputs import DataOptions
 from ensemblectl.data.readers.formats import TextFormat, get_format
 from ensemblectl.data.readers.opening import open_content
 from ensemblectl.data.records import read_records
 from ensemblectl.data.sources import Source, spell_ids
-from ensemblectl.messages import note
+from ensemblectl.util.messages import note
 
 _RECORD_KINDS = ("lines", "json", "parquet")
 

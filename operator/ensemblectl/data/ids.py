@@ -13,12 +13,12 @@ import numpy as np
 import pyarrow
 from pyarrow import types
 
+from ensemble_runtime.data.tables.arrow_arrays import wrap_numbers
+from ensemble_runtime.data.tables.batches import Selection, TableReader
+from ensemble_runtime.data.tables.columns import find_columns
+from ensemble_runtime.data.tables.parsing import Warn, ignore_warning
+from ensemble_runtime.data.tables.table_schema import match_ids
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.arrow_arrays import wrap_numbers
-from ensemble_runtime.tables.batches import Selection, TableReader
-from ensemble_runtime.tables.columns import find_columns
-from ensemble_runtime.tables.parsing import Warn, ignore_warning
-from ensemble_runtime.tables.table_schema import match_ids
 from ensemblectl.data.readers.arrays import NumpyReader
 from ensemblectl.data.readers.arrow_tables import ArrowReader
 from ensemblectl.data.readers.formats import BINARY_FORMATS, TextFormat, get_format

@@ -9,11 +9,11 @@ from typing import IO, TYPE_CHECKING, Any
 
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.filesystems import natural_key
-from ensemble_runtime.vision.image_files import open_image
-from ensemble_runtime.vision.images import infer_layout
-from ensemblectl.choices import PixelRange
-from ensemblectl.client.server import ServedModel
+from ensemble_runtime.util.images.image_files import open_image
+from ensemble_runtime.util.images.layouts import infer_layout
+from ensemblectl.clients.gateway.server import ServedModel
 from ensemblectl.data.readers.formats import import_pillow
+from ensemblectl.util.choices import PixelRange
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -7,17 +7,17 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
+from ensemble_runtime.data.tables.columns import map_columns
+from ensemble_runtime.data.tables.table_schema import TableSchema
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.columns import map_columns
-from ensemble_runtime.tables.table_schema import TableSchema
-from ensemblectl.choices import PixelRange
-from ensemblectl.client.files import to_object_array
-from ensemblectl.client.server import ServedModel
+from ensemblectl.clients.gateway.files import to_object_array
+from ensemblectl.clients.gateway.server import ServedModel
 from ensemblectl.data.files import Sources, TextFormat, read_selected
 from ensemblectl.data.images import ImageFolder
 from ensemblectl.data.path_columns import convert_table
 from ensemblectl.data.sources import read_identified_columns
-from ensemblectl.messages import note
+from ensemblectl.util.choices import PixelRange
+from ensemblectl.util.messages import note
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

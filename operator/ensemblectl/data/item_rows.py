@@ -13,16 +13,16 @@ from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.manifests.runtime_config import to_runtime_member
-from ensemble_runtime.commands.item_split import ChainRequest, ItemBatch, SplitRequest
+from ensemble_runtime.commands.messages.split import ChainRequest, ItemBatch, SplitRequest
 from ensemble_runtime.commands.table import SPLIT
 from ensemble_runtime.config.transforms.spec import has_side_effects
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.filesystems import storage_errors
-from ensemblectl.client.files import FileValue, holds_files, name_file, read_file, to_object_array
-from ensemblectl.client.inference import is_ragged
+from ensemblectl.clients.gateway.files import FileValue, holds_files, name_file, read_file, to_object_array
+from ensemblectl.clients.gateway.inference import is_ragged
+from ensemblectl.clients.host.client import run_runtime_command
 from ensemblectl.data.listing import DataFile
-from ensemblectl.host.client import run_runtime_command
-from ensemblectl.messages import progress
+from ensemblectl.util.messages import progress
 
 Arrays = Mapping[str, NDArray[Any]]
 

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemblectl.client.files import FileValue, read_file
+from ensemblectl.clients.gateway.files import FileValue, read_file
 from ensemblectl.data.labels import read_held_out
 from ensemblectl.data.sample import Sample, SampleFile
 

@@ -13,24 +13,24 @@ from typing import Any
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype
+from ensemble_runtime.data.tables.parsing import ignore_warning
+from ensemble_runtime.data.tables.table_schema import find_path_columns
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.parsing import ignore_warning
-from ensemble_runtime.tables.table_schema import find_path_columns
+from ensemble_runtime.util.images.image_files import open_image
+from ensemble_runtime.util.images.image_formats import IMAGE_FORMATS
+from ensemble_runtime.util.images.layouts import infer_layout
 from ensemble_runtime.util.installation import suggest_extras
-from ensemble_runtime.vision.image_files import open_image
-from ensemble_runtime.vision.image_formats import IMAGE_FORMATS
-from ensemble_runtime.vision.images import infer_layout
-from ensemblectl.choices import PixelRange
-from ensemblectl.client.files import ListedFile, to_object_array
-from ensemblectl.client.server import ServedModel
+from ensemblectl.clients.gateway.files import ListedFile, to_object_array
+from ensemblectl.clients.gateway.server import ServedModel
 from ensemblectl.data.file_layout import FileLayout, Item
 from ensemblectl.data.images import ImageFolder
 from ensemblectl.data.inputs import DataOptions
 from ensemblectl.data.listing import DataFile, list_files
 from ensemblectl.data.readers.formats import TextFormat, import_pillow, is_table_name
 from ensemblectl.data.sources import Source
-from ensemblectl.integration_registry import find_hook, list_hooks
-from ensemblectl.messages import format_names, note
+from ensemblectl.util.choices import PixelRange
+from ensemblectl.util.integration_registry import find_hook, list_hooks
+from ensemblectl.util.messages import format_names, note
 
 _ANY_FILE = "application/octet-stream"
 

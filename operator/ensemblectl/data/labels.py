@@ -19,12 +19,12 @@ from ensemble_runtime.config import Combination, Datatype, OutputKind, Predictio
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.rules import TRANSFORM_RULE, rule_traits
 from ensemble_runtime.config.transforms.spec import has_postprocess, keeps_outputs
+from ensemble_runtime.data.tables.columns import find_columns, normalize_name
+from ensemble_runtime.data.tables.parsing import MISSING_VALUES, parse_number
+from ensemble_runtime.data.tables.table_schema import TableSchema
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.columns import find_columns, normalize_name
-from ensemble_runtime.tables.parsing import MISSING_VALUES, parse_number
-from ensemble_runtime.tables.table_schema import TableSchema
-from ensemblectl.client.inference import is_ragged, validate_inputs
-from ensemblectl.client.server import describe_model
+from ensemblectl.clients.gateway.inference import is_ragged, validate_inputs
+from ensemblectl.clients.gateway.server import describe_model
 from ensemblectl.data.annotations import BoxLabels, read_box_labels, read_masks
 from ensemblectl.data.files import TextFormat, find_sources, read_rows, read_selected
 from ensemblectl.data.images import ImageFolder
@@ -32,7 +32,7 @@ from ensemblectl.data.inputs import DataOptions, to_inputs
 from ensemblectl.data.items import list_items, to_file_inputs, to_image_folder
 from ensemblectl.data.path_columns import convert_table
 from ensemblectl.data.readers.values import fill_gaps
-from ensemblectl.messages import format_names, note
+from ensemblectl.util.messages import format_names, note
 
 Array = NDArray[Any]
 Arrays = Mapping[str, Array]

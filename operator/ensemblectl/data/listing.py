@@ -15,9 +15,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from ensemble_runtime.data.tables.columns import format_names
+from ensemble_runtime.data.tables.parsing import Warn
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.columns import format_names
-from ensemble_runtime.tables.parsing import Warn
 from ensemble_runtime.util.filesystems import StorageError, natural_key, resolve_filesystem, storage_errors
 from ensemblectl.data.readers.formats import import_pillow, is_table_name, may_hold_rows
 

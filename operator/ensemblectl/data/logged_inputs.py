@@ -11,12 +11,12 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config.prediction_log import format_file_column, format_input_column
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.tables.columns import map_columns
-from ensemblectl.client.files import to_object_array
-from ensemblectl.client.inference import Arrays, validate_inputs
-from ensemblectl.client.server import ServedModel
+from ensemble_runtime.data.tables.columns import map_columns
+from ensemblectl.clients.gateway.files import to_object_array
+from ensemblectl.clients.gateway.inference import Arrays, validate_inputs
+from ensemblectl.clients.gateway.server import ServedModel
 from ensemblectl.data.prediction_log import to_array
-from ensemblectl.messages import note
+from ensemblectl.util.messages import note
 
 
 def list_input_columns(specs: Sequence[ItemSpec]) -> list[str]:

@@ -10,13 +10,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.data.tables.batches import TableReader, read_columns
+from ensemble_runtime.data.tables.columns import find_columns, list_json_columns
+from ensemble_runtime.data.tables.parsing import Warn, ignore_warning
+from ensemble_runtime.data.tables.table_schema import TableSchema
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.batches import TableReader, read_columns
-from ensemble_runtime.tables.columns import find_columns, list_json_columns
-from ensemble_runtime.tables.parsing import Warn, ignore_warning
-from ensemble_runtime.tables.table_schema import TableSchema
-from ensemblectl.client.files import FileValue, to_object_array
-from ensemblectl.client.server import ServedModel, TensorMetadata
+from ensemblectl.clients.gateway.files import FileValue, to_object_array
+from ensemblectl.clients.gateway.server import ServedModel, TensorMetadata
 from ensemblectl.data.path_columns import convert_table
 from ensemblectl.data.readers.arrays import DataFrameReader, MappingReader
 from ensemblectl.data.readers.arrow_tables import ArrowReader

@@ -15,12 +15,12 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from ensemble_runtime.data.tables.table_schema import TableSchema
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.table_schema import TableSchema
 from ensemble_runtime.util.filesystems import resolve_filesystem
-from ensemblectl.client.files import FileValue, to_object_array
-from ensemblectl.client.inference import is_ragged
-from ensemblectl.client.server import TensorMetadata
+from ensemblectl.clients.gateway.files import FileValue, to_object_array
+from ensemblectl.clients.gateway.inference import is_ragged
+from ensemblectl.clients.gateway.server import TensorMetadata
 from ensemblectl.data.listing import find_file
 
 Arrays = Mapping[str, NDArray[Any]]

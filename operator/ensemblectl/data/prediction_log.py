@@ -23,9 +23,9 @@ from ensemble_runtime.config.prediction_log import (
     format_output_column,
 )
 from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.data.tables.column_values import NULL_TEXT
+from ensemble_runtime.data.tables.columns import find_columns
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.column_values import NULL_TEXT
-from ensemble_runtime.tables.columns import find_columns
 from ensemble_runtime.util.filesystems import resolve_filesystem, storage_errors
 from ensemblectl.data.files import TextFormat, read_rows
 from ensemblectl.data.images import ImageFolder
@@ -38,7 +38,7 @@ from ensemblectl.data.labels import (
     with_item_outputs,
 )
 from ensemblectl.data.readers.values import fill_gaps
-from ensemblectl.messages import format_names, note
+from ensemblectl.util.messages import format_names, note
 
 _Key = tuple[str, int]
 """A request's ID and the index of a row in the request."""

@@ -8,10 +8,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from ensemble_runtime.data.tables.batches import TableReader
+from ensemble_runtime.data.tables.file_records import NO_KNOWN_COLUMNS, KnownColumns, RecordBatch, read_csv_records
+from ensemble_runtime.data.tables.parsing import Warn
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.batches import TableReader
-from ensemble_runtime.tables.file_records import NO_KNOWN_COLUMNS, KnownColumns, RecordBatch, read_csv_records
-from ensemble_runtime.tables.parsing import Warn
 from ensemblectl.data.readers.arrow_tables import ParquetReader
 from ensemblectl.data.readers.formats import TextFormat
 from ensemblectl.data.readers.json_layouts import extract_records

@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import OutputKind
 from ensemble_runtime.errors import DataError
-from ensemblectl.client.results import find_output_spec
-from ensemblectl.client.server import ServedModel
+from ensemblectl.clients.gateway.results import find_output_spec
+from ensemblectl.clients.gateway.server import ServedModel
 from ensemblectl.data.items import find_layout
 from ensemblectl.data.readers.formats import import_pillow
 

@@ -14,10 +14,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_runtime.backends.checks import random_rows
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.stacking import request_inputs
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.models.backends.checks import random_rows
 from ensemblectl.data.inputs import DataOptions
 from ensemblectl.data.item_rows import split_items
 from ensemblectl.data.labels import read_held_out

@@ -12,12 +12,12 @@ from typing import IO, Any
 
 from numpy.typing import NDArray
 
+from ensemble_runtime.data.tables.batches import Batch, Selection, TableReader, concatenate_columns, read_columns
+from ensemble_runtime.data.tables.column_values import spell_id
+from ensemble_runtime.data.tables.columns import match_columns
+from ensemble_runtime.data.tables.parsing import TextColumns, Warn, ignore_warning
+from ensemble_runtime.data.tables.table_schema import TableSchema
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.batches import Batch, Selection, TableReader, concatenate_columns, read_columns
-from ensemble_runtime.tables.column_values import spell_id
-from ensemble_runtime.tables.columns import match_columns
-from ensemble_runtime.tables.parsing import TextColumns, Warn, ignore_warning
-from ensemble_runtime.tables.table_schema import TableSchema
 from ensemble_runtime.util.filesystems import storage_errors
 from ensemblectl.data.listing import DataFile
 from ensemblectl.data.path_columns import Folder, attach_folder

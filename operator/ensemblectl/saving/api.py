@@ -11,9 +11,8 @@ from typing import Any
 
 from ensemble_runtime.config.transforms.functions import AppOptions
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.functions.apps.interfaces import accepts_arguments
-from ensemble_runtime.functions.project.index import Entry
-from ensemblectl.messages import note, show_notes
+from ensemble_runtime.programs.functions.apps.interfaces import accepts_arguments
+from ensemble_runtime.programs.functions.project.index import Entry
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
 from ensemblectl.saving.observing.predict.reference import run_reference
@@ -33,6 +32,7 @@ from ensemblectl.saving.running.user_state import preserve_changing_state
 from ensemblectl.saving.tensors.rules import read_weighting
 from ensemblectl.saving.writing.folder import MANIFEST
 from ensemblectl.saving.writing.settings.argument import declares_side_effects, read_argument
+from ensemblectl.util.messages import note, show_notes
 
 __all__ = ["SaveReport", "parse_headers", "save"]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from ensemblectl.messages import note, show_notes
+from ensemblectl.util.messages import note, show_notes
 
 _PROGRESS_SECONDS = 2.0
 

@@ -16,8 +16,8 @@ from pydantic import ValidationError
 
 from ensemble_operator.api.document import documents
 from ensemble_runtime.errors import ManifestError
-from ensemblectl.host.pool import HOSTS
-from ensemblectl.manifest_file import GENERATED
+from ensemblectl.checking.verify.report import describe_flips
+from ensemblectl.clients.host.pool import HOSTS
 from ensemblectl.saving.checking.check import ServerCheck, VerificationError, describe_faulty_steps
 from ensemblectl.saving.checking.dependencies.hash_seeds import check_hash_seeds
 from ensemblectl.saving.checking.dependencies.packages import provide_packages
@@ -53,7 +53,7 @@ from ensemblectl.saving.writing.settings.earlier import read_earlier
 from ensemblectl.saving.writing.settings.edits import Tree
 from ensemblectl.saving.writing.settings.merge import merge_settings
 from ensemblectl.saving.writing.writer import FolderWriter
-from ensemblectl.verify.report import describe_flips
+from ensemblectl.util.manifests.files import GENERATED
 
 
 def save_arguments(

@@ -1,37 +1,168 @@
-"""The request and the messages of `ensemble-runtime frames`, which runs a vectorized `predict` without a server.
+"""Runs a vectorized `predict` on whole tables, with the models' own methods; see `commands.messages.frames`.
 
-Its standard output is a Unix socket without a name, on which both ends send pickles. The command first sends whether it
-can run the function. It then replies to each `FrameCall` with a `FrameFailure`, or with the `FrameResults`.
+For a cheap function, planning and starting a server take longer than a script needs for a million rows.
 """
 
 from __future__ import annotations
 
+import gc
+import json
+import os
+import secrets
+import signal
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from contextlib import suppress
+from itertools import groupby
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, cast
 
-from ensemble_runtime.commands.item_split import ChainRequest
-from ensemble_runtime.config.verification import Verification
+import numpy as np
 
-FrameResults = Sequence[Mapping[str, Any] | bytes]
-"""In the order of the rows: the output tensors of several, or the JSON of one result."""
+from ensemble_runtime.commands.messages.frames import FrameCall, FrameFailure, FrameResults, FramesRequest
+from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.transforms.functions import REPLICA_VARIABLE
+from ensemble_runtime.config.verification import SAMPLES_KEY
+from ensemble_runtime.data.storage.cache import fetch
+from ensemble_runtime.data.tables.file_records import list_column_records
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.models.backends.checks import summarize_error
+from ensemble_runtime.models.devices.binding import hide_gpus
+from ensemble_runtime.models.devices.threads import limit_program_threads
+from ensemble_runtime.programs.functions.lifetime import Lifetime
+from ensemble_runtime.programs.functions.predict.transform import PredictFunction
+from ensemble_runtime.programs.functions.result_writer import RecordResult
+from ensemble_runtime.programs.functions.row_order import PermutedRowsError
+from ensemble_runtime.programs.functions.sent_frames import build_column_frame
+from ensemble_runtime.programs.functions.transform import RecordFailure
+from ensemble_runtime.programs.transforms.base import Tensors
+from ensemble_runtime.programs.transforms.records import (
+    WHOLE_RESULT,
+    MemberCall,
+    Members,
+    Place,
+    RunContext,
+    join_whole_result,
+)
+from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
+from ensemble_runtime.programs.verification.transforms import check_transforms, is_checked_on_requests
+from ensemble_runtime.server.shm.transform_link import PENDING_WORK_SECONDS
+from ensemble_runtime.server.workers.transform.check_process import CheckProcess
+from ensemble_runtime.util.fork_safety import ForkWatch
+from ensemble_runtime.util.logs import release_root_logger
+
+_CHECK_SECONDS = 0.05
+"""The CPU time of the stored check, after its first request."""
 
 
-class FramesRequest(ChainRequest):
-    """The input of `ensemble-runtime frames`."""
+class _OwnMethods(Members):
+    def choose_place(self, member: str, size: int) -> Place:
+        return Place.OWN_METHOD
 
-    verification: Verification | None = None
-
-
-class FrameCall(NamedTuple):
-    """The rows of one call."""
-
-    rows: Mapping[str, Any] | str
-    """The arrays of `RecordBatch.read_columns`, or a JSON array of records."""
-    writes_json: bool
-    """Whether each result is needed as JSON. Otherwise only those are that no tensor holds."""
+    def predict(self, call: MemberCall) -> Tensors:
+        return {}
 
 
-class FrameFailure(NamedTuple):
-    """The reason why a call has no results."""
+def serve_frames(request: FramesRequest, cache: Path) -> int:
+    """Reply to each call, until the socket is closed."""
+    connection = Connection(os.dup(1))
+    os.dup2(2, 1)  # the function may print
+    function = None
+    os.environ[REPLICA_VARIABLE] = secrets.token_hex(8)  # its records are a client's, so their writes are kept
+    lifetime = Lifetime()
+    with suppress(EnsembleError), release_root_logger():  # the server then reports the cause
+        function = _load_function(request, cache, lifetime)
+    gc.freeze()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # `score` sends it after the last call
+    with suppress(EOFError, ConnectionError, KeyboardInterrupt):
+        connection.send(function is not None)
+        while function is not None:
+            connection.send(_run_call(function, connection.recv()))
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    lifetime.end(PENDING_WORK_SECONDS)
+    return 0
 
-    reason: str
+
+def _load_function(request: FramesRequest, cache: Path, lifetime: Lifetime) -> PredictFunction | None:
+    """Return the checked function, or None if it needs a server: for a member's file, or to check it without a fork."""
+    hide_gpus()
+    limit_program_threads()
+    files = fetch_transform_files(request, cache)
+    watch = ForkWatch()
+    chain = load_chain(request, files)
+    lifetime.find_files()
+    (function,) = chain.transforms
+    assert isinstance(function, PredictFunction)
+    if function.find_replaced_members(request):
+        return None
+    config = cast(RuntimeConfig, request)  # the check reads only fields that both have
+    if request.verification is None or not is_checked_on_requests(config):
+        return function
+    if watch.find_obstacle() is not None:
+        return None
+    files[SAMPLES_KEY] = fetch(request.verification.source, cache)
+
+    def check() -> bool:
+        watch.reopen_files()
+        return check_transforms(chain, config, files, cpu_seconds=_CHECK_SECONDS, runs_own_methods=True)
+
+    CheckProcess(check).wait()
+    return function
+
+
+def _run_call(function: PredictFunction, call: FrameCall) -> FrameResults | FrameFailure:
+    names = [spec.name for spec in function.context.items.outputs]
+    wanted = frozenset(() if call.writes_json else (*names, WHOLE_RESULT))
+    context = RunContext(wanted, _OwnMethods(), writes_json=call.writes_json)
+    try:
+        if isinstance(call.rows, str):
+            return _run_records(function, json.loads(call.rows), context)
+        return _run_columns(function, call.rows, context)
+    except EnsembleError as error:
+        return FrameFailure(str(error))
+    except Exception as error:  # the objects of a result may raise anything
+        return FrameFailure(summarize_error(error))
+
+
+def _run_columns(function: PredictFunction, columns: Mapping[str, Any], context: RunContext) -> FrameResults:
+    frame = build_column_frame(function.reader, columns) if function.layout.takes_frames else None
+    if frame is not None:
+        try:
+            results = function.run_frame(frame, context)
+            return _stack_results(results) if isinstance(results, list) else [results]
+        except PermutedRowsError:  # as records, the rows run again in groups
+            if function.options.side_effects:
+                raise
+    return _run_records(function, list_column_records(columns), context)
+
+
+def _run_records(function: PredictFunction, records: Sequence[dict[str, Any]], context: RunContext) -> FrameResults:
+    (outcome,) = function.run_requests([list(map(function.reader.read, records))], context)
+    if isinstance(outcome, RecordFailure):
+        raise outcome.error
+    assert isinstance(outcome, list)
+    return _stack_results(outcome)
+
+
+def _stack_results(results: Sequence[RecordResult]) -> FrameResults:
+    stacked: list[Mapping[str, Any] | bytes] = []
+    for shapes, group in groupby(results, _list_shapes):
+        if shapes is None:
+            stacked += map(_read_json, group)
+            continue
+        rows = [result.tensors or {} for result in group]
+        stacked.append({name: np.stack([row[name] for row in rows]) for name in shapes})
+    return stacked
+
+
+def _list_shapes(result: RecordResult) -> dict[str, tuple[int, ...]] | None:
+    if result.tensors is None or WHOLE_RESULT in result.tensors:
+        return None
+    return {name: values.shape for name, values in result.tensors.items()}
+
+
+def _read_json(result: RecordResult) -> bytes:
+    if result.text is not None:
+        return result.text
+    assert result.tensors is not None
+    return join_whole_result(result.tensors[WHOLE_RESULT].item())

@@ -7,15 +7,15 @@ from pathlib import Path
 from types import NoneType
 from typing import Any
 
-from ensemble_runtime.commands import profiling
+from ensemble_runtime.checks.comparison import StepMismatch
 from ensemble_runtime.commands.base import CACHE, Command, Option
-from ensemble_runtime.commands.frames import FramesRequest
-from ensemble_runtime.commands.item_split import SplitRequest, SplitRows
-from ensemble_runtime.commands.model_files import FetchedFile, FetchProgress, FetchRequest
-from ensemble_runtime.commands.partition_records import PartitionProgress, PartitionReport
-from ensemble_runtime.commands.profile_records import MemberRecord, ProfilingProgress, TransformRecord
-from ensemble_runtime.commands.replay import ReplayRequest
-from ensemble_runtime.compare.comparison import StepMismatch
+from ensemble_runtime.commands.messages import profiling
+from ensemble_runtime.commands.messages.fetch import FetchedFile, FetchProgress, FetchRequest
+from ensemble_runtime.commands.messages.frames import FramesRequest
+from ensemble_runtime.commands.messages.partition import PartitionProgress, PartitionReport
+from ensemble_runtime.commands.messages.profiles import MemberRecord, ProfilingProgress, TransformRecord
+from ensemble_runtime.commands.messages.replay import ReplayRequest
+from ensemble_runtime.commands.messages.split import SplitRequest, SplitRows
 from ensemble_runtime.config import Device, RuntimeConfig
 from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
@@ -52,80 +52,80 @@ _SIDECAR_OPTIONS = (
     Option("--file", action="append", required=True, metavar="NAME", help="a member, or spec.verification"),
 )
 _POD_OPTIONS = (CACHE, _PINS, _TERMINATION_MESSAGE)
-_PROFILER = ("ensemble_runtime.profiling.profiler",)
+_PROFILER = ("ensemble_runtime.commands.profiling.profiler",)
 
 # Each entry has the name, the help and the handler on its first line, and the request and the result on its second.
 # fmt: off
 SERVE = Command(
-    "serve", "serve a runtime configuration until stopped", "ensemble_runtime.gateway.command:serve_config",
+    "serve", "serve a runtime configuration until stopped", "ensemble_runtime.commands.serve:serve_config",
     RuntimeConfig, NoneType, (CACHE, _FETCHED, _UPDATES, _TERMINATION_MESSAGE), forks=True,
 )
 FETCH: Command[FetchRequest, FetchedFile | FetchProgress] = Command(
-    "fetch", "download models", "ensemble_runtime.handlers:fetch_members",
+    "fetch", "download models", "ensemble_runtime.commands.handlers:fetch_members",
     FetchRequest, FetchedFile | FetchProgress, (CACHE, _CACHE_MIB, _MISSING, _PINS), emits=True,
 )
 FETCH_UPDATES = Command(
-    "fetch-updates", "download a server's new models", "ensemble_runtime.supervise.download_sidecar:serve_downloads",
+    "fetch-updates", "download a server's new models", "ensemble_runtime.server.supervise.download_sidecar:serve_downloads",
     RuntimeConfig, NoneType, (CACHE, *_SIDECAR_OPTIONS),
 )
 UPLOAD = Command(
-    "upload", "keep moving prediction logs to an object store", "ensemble_runtime.storage.upload:upload_until_stopped",
+    "upload", "keep moving prediction logs to an object store", "ensemble_runtime.data.storage.upload:upload_until_stopped",
     NoneType, NoneType, (Option("spool", metavar="DIRECTORY", type=Path), Option("uri", metavar="URI")),
 )
 PROFILE: Command[profiling.ProfileRequest, MemberRecord | ProfilingProgress] = Command(
-    "profile", "profile members on devices", "ensemble_runtime.handlers:profile_members",
+    "profile", "profile members on devices", "ensemble_runtime.commands.handlers:profile_members",
     profiling.ProfileRequest, MemberRecord | ProfilingProgress, _POD_OPTIONS, forks=True, preload=_PROFILER,
 )
 PROFILE_TRANSFORMS = Command(
-    "profile-transforms", "profile transforms", "ensemble_runtime.handlers:profile_chain",
+    "profile-transforms", "profile transforms", "ensemble_runtime.commands.handlers:profile_chain",
     TransformProfileRequest, TransformRecord, _POD_OPTIONS, forks=True,
 )
 CHECK = Command(
-    "check", "validate members against a manifest", "ensemble_runtime.handlers:check_members",
+    "check", "validate members against a manifest", "ensemble_runtime.commands.handlers:check_members",
     profiling.CheckRequest, profiling.CheckResult, (CACHE,), forks=True, preload=_PROFILER,
 )
 LENGTHS = Command(
-    "lengths", "find the maximum input length of members", "ensemble_runtime.handlers:find_lengths",
+    "lengths", "find the maximum input length of members", "ensemble_runtime.commands.handlers:find_lengths",
     profiling.DeviceRequest, profiling.MemberLengths, (CACHE,), forks=True,
 )
 INTERFERENCE = Command(
-    "interference", "time pairs of members on a device", "ensemble_runtime.profiling.interference:measure_interference",
+    "interference", "time pairs of members on a device", "ensemble_runtime.commands.profiling.interference:measure_interference",
     profiling.PairsRequest, profiling.Interference, (CACHE,), forks=True,
 )
 PARTITION: Command[profiling.PartitionRequest, PartitionReport | PartitionProgress] = Command(
-    "partition", "partition a model over two devices", "ensemble_runtime.handlers:partition_member",
+    "partition", "partition a model over two devices", "ensemble_runtime.commands.handlers:partition_member",
     profiling.PartitionRequest, PartitionReport | PartitionProgress, _POD_OPTIONS, forks=True, emits=True,
 )
 SPLIT = Command(
-    "split", "write the rows that transforms make of items", "ensemble_runtime.transforms.sampling:write_rows",
+    "split", "write the rows that transforms make of items", "ensemble_runtime.commands.split:write_rows",
     SplitRequest, SplitRows, (CACHE,),
 )
 REPLAY = Command(
-    "replay", "run the transforms on stored requests", "ensemble_runtime.verification.command:replay_requests",
+    "replay", "run the transforms on stored requests", "ensemble_runtime.commands.replay:replay_requests",
     ReplayRequest, StepMismatch, (CACHE,),
 )
 FRAMES = Command(
-    "frames", "run a vectorized function on tables", "ensemble_runtime.workers.frames:serve_frames",
+    "frames", "run a vectorized function on tables", "ensemble_runtime.commands.frames:serve_frames",
     FramesRequest, NoneType, (CACHE,), forks=True,
 )
 DOCTOR = Command(
-    "doctor", "check this machine", "ensemble_runtime.profiling.doctor:check_machine",
+    "doctor", "check this machine", "ensemble_runtime.commands.doctor.machine:check_machine",
     NoneType, Finding, (_SHARED_BYTES,),
 )
 PROBE = Command(
-    "probe", "check that a framework can compute on a GPU", "ensemble_runtime.profiling.doctor:probe_gpu",
+    "probe", "check that a framework can compute on a GPU", "ensemble_runtime.commands.doctor.machine:probe_gpu",
     NoneType, Finding, (Option("framework", choices=FRAMEWORKS), Option("uuid", metavar="UUID")),
 )
 ENGINES: Command[profiling.EngineCheckRequest, Finding | profiling.StartedCheck] = Command(
-    "engines", "compare each engine with the reference model", "ensemble_runtime.profiling.engine_check:check_engines",
+    "engines", "compare each engine with the reference model", "ensemble_runtime.commands.doctor.engine_check:check_engines",
     profiling.EngineCheckRequest, Finding | profiling.StartedCheck, (CACHE,), forks=True,
 )
 BUILTIN_ENSEMBLE = Command(
-    "builtin-ensemble", "write a small ensemble", "ensemble_runtime.profiling.builtin_ensemble:write_ensemble",
+    "builtin-ensemble", "write a small ensemble", "ensemble_runtime.commands.doctor.builtin_ensemble:write_ensemble",
     profiling.BuiltinEnsembleRequest, profiling.BuiltinEnsemble,
 )
 DEVICES = Command(
-    "devices", "print this machine's devices", "ensemble_runtime.handlers:list_devices",
+    "devices", "print this machine's devices", "ensemble_runtime.commands.handlers:list_devices",
     NoneType, list[Device], (_CORES,),
 )
 # fmt: on

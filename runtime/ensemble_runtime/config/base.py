@@ -10,7 +10,7 @@ from typing import Annotated, Any, Self
 from pydantic import VERSION, AfterValidator, BaseModel, ConfigDict, Field, StringConstraints
 from pydantic.alias_generators import to_camel
 
-from ensemble_runtime.versions.pins import parse_release
+from ensemble_runtime.config.pins import parse_release
 
 MAX_DIMENSIONS = 8
 MAX_MEMBERS = 256

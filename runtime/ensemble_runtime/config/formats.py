@@ -84,7 +84,7 @@ class FormatInfo:
 
 
 def _describe_tabular(extra: str, suffixes: tuple[str, ...], magic: bytes, *modules: str) -> FormatInfo:
-    own = (f"ensemble_runtime.backends.trees.{extra}", "ensemble_runtime.backends.onnx.model", "onnx")
+    own = (f"ensemble_runtime.models.backends.trees.{extra}", "ensemble_runtime.models.backends.onnx.model", "onnx")
     return FormatInfo(suffixes, extra, preload=(*modules, *own), magic=magic, is_tabular=True)
 
 
@@ -93,9 +93,9 @@ _TORCH = FormatInfo(
     extra="torch",
     image="full",
     preload=(
-        "ensemble_runtime.backends.torch.model",
-        "ensemble_runtime.engines.torchscript",
-        "ensemble_runtime.engines.torch_onnx",
+        "ensemble_runtime.models.backends.torch.model",
+        "ensemble_runtime.models.engines.torchscript",
+        "ensemble_runtime.models.engines.torch_onnx",
         # torch imports these on its first export to ONNX.
         "onnx",
         "torch.onnx._internal.torchscript_exporter.utils",
@@ -108,7 +108,7 @@ _BUILT_IN: dict[str, FormatInfo] = {
     ModelFormat.ONNX: FormatInfo(
         suffixes=(".onnx",),
         extra="runtime",
-        preload=("ensemble_runtime.backends.onnx.model",),
+        preload=("ensemble_runtime.models.backends.onnx.model",),
         can_preprocess=True,
         supports_partitioning=True,
         has_external_data=True,
@@ -122,7 +122,7 @@ _BUILT_IN: dict[str, FormatInfo] = {
         _TORCH,
         suffixes=(".pt2",),
         # torch.export.load imports the last module on its first call.
-        preload=(*_TORCH.preload, "ensemble_runtime.backends.torch.export", "torch.export._trace"),
+        preload=(*_TORCH.preload, "ensemble_runtime.models.backends.torch.export", "torch.export._trace"),
         may_contain_pickle=True,
     ),
     ModelFormat.TORCH_SCRIPT: replace(
@@ -144,10 +144,15 @@ _BUILT_IN: dict[str, FormatInfo] = {
         imports_modules=True,
     ),
     ModelFormat.TOKENIZER: FormatInfo(
-        extra="tokenizers", preload=("ensemble_runtime.backends.tokenizer",), is_tokenizer=True, can_preprocess=True
+        extra="tokenizers",
+        preload=("ensemble_runtime.models.backends.tokenizer",),
+        is_tokenizer=True,
+        can_preprocess=True,
     ),
     # No suffixes: the Python files and archives in a folder of models are rarely members.
-    ModelFormat.PYTHON: FormatInfo(preload=("ensemble_runtime.backends.python",), can_preprocess=True, runs_code=True),
+    ModelFormat.PYTHON: FormatInfo(
+        preload=("ensemble_runtime.models.backends.python",), can_preprocess=True, runs_code=True
+    ),
 }
 
 

@@ -11,6 +11,7 @@ from typing import Annotated, Self
 
 from pydantic import BeforeValidator, Field, StringConstraints, WithJsonSchema, model_validator
 
+from ensemble_runtime.config import pins
 from ensemble_runtime.config.base import (
     MAX_DIMENSIONS,
     MAX_MEMBERS,
@@ -37,7 +38,6 @@ from ensemble_runtime.config.base import (
 from ensemble_runtime.config.calibration import MAX_CALIBRATION_LENGTH, Calibration
 from ensemble_runtime.config.formats import FormatName, format_info
 from ensemble_runtime.migrations.engines import migrate_engine_pattern
-from ensemble_runtime.versions import pins
 
 ModelTensorName = Annotated[str, StringConstraints(min_length=1, max_length=256)]
 """A model's own name for a tensor; any characters are allowed."""

@@ -13,7 +13,7 @@ import pandas as pd
 import pytest
 import yaml
 
-from ensemblectl.push.images.needs import read_image_versions
+from ensemblectl.cluster.push.images.needs import read_image_versions
 from support.built_images import NOTEBOOK, PIPELINE, PREDICTOR, WHALES, Project, remove_images
 from support.main_job import Workspace, run
 from support.stores import RunningStore, run_registry

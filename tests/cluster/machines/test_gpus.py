@@ -19,7 +19,7 @@ NODE = "node-3"
 NO_CUDA = "this ONNX Runtime has no CUDA"
 LOOK = """
 import json
-from ensemble_runtime.devices.nvidia import gpus
+from ensemble_runtime.models.devices.nvidia import gpus
 print(json.dumps([gpu.uuid for gpu in gpus()]))
 """
 Make = Callable[..., Served]

@@ -95,7 +95,7 @@ for attempt in range(100):
 def test_a_container_sees_the_gpus_that_it_got(machines: Machines, room: str) -> None:
     code = """
 import json, os
-from ensemble_runtime.devices.nvidia import gpus
+from ensemble_runtime.models.devices.nvidia import gpus
 print(json.dumps([[gpu.uuid, gpu.product] for gpu in gpus()]))
 """
     plane = machines.plane

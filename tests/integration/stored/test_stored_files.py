@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_runtime.compare.samples import read_samples
+from ensemble_runtime.checks.samples import read_samples
 from support import stores
 from support.main_job import Workspace, read_cells
 

@@ -19,10 +19,10 @@ import pytest
 import yaml
 
 from ensemble_operator.manifests.transforms import build_profile_request
+from ensemble_runtime.commands.profiling.transforms import _read_stored_requests
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
-from ensemble_runtime.profiling.transforms import _read_stored_requests
-from ensemblectl.manifest_file import read_manifest
-from ensemblectl.verify.saved import read_saved_results, verify_saved
+from ensemblectl.checking.verify.saved import read_saved_results, verify_saved
+from ensemblectl.util.manifests.files import read_manifest
 from support.fixed_profiles import add_fixed_profiles
 from support.main_job import Workspace, read_json
 

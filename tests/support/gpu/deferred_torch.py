@@ -7,8 +7,8 @@ from collections.abc import Callable
 import torch
 
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.devices.cuda import Stream
-from ensemble_runtime.engines.cuda.memory import DeviceRows
+from ensemble_runtime.models.devices.cuda import Stream
+from ensemble_runtime.models.engines.cuda.memory import DeviceRows
 from support.gpu.fake_gpu import AbsentGpu, Queued, at
 
 CORE = Device(name="core", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**30, cores=(0,))

@@ -44,7 +44,7 @@ import pytest
 from onnxruntime.capi.onnxruntime_pybind11_state import Fail
 
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.devices import cuda
+from ensemble_runtime.models.devices import cuda
 
 READ_ON_HOST = {
     "ConstantOfShape": (0,),

@@ -16,7 +16,7 @@ import tritonclient.http
 import yaml
 from tritonclient.utils import np_to_triton_dtype
 
-from ensemblectl.manifest_file import read_manifest
+from ensemblectl.util.manifests.files import read_manifest
 from support.gpu.real_ensembles import ENSEMBLECTL, RealEnsemble, run_ensemblectl
 from support.gpu.real_provider import count_events
 from support.gpu.stub_libraries import EVENTS, LARGE_MODELS

@@ -14,18 +14,18 @@ import onnx
 import onnxruntime
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.config import IN_FLIGHT, Device, RuntimeConfig
-from ensemble_runtime.devices.cuda import CudaContext
-from ensemble_runtime.engines.batch_adapter import BatchAdapter, FusedSums, Rows
-from ensemble_runtime.engines.cuda.executor import BatchExecutor
-from ensemble_runtime.engines.cuda.fused import GpuFusedModel
-from ensemble_runtime.engines.cuda.memory import DeviceInputs
-from ensemble_runtime.engines.cuda.streams import StreamExecutor, create_stream_executor, padded_sizes
-from ensemble_runtime.engines.fusion import group
-from ensemble_runtime.engines.guard import unwrap_engine
-from ensemble_runtime.members.fusion import fusion_candidates
-from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.models.backends.checks import warm_up
+from ensemble_runtime.models.devices.cuda import CudaContext
+from ensemble_runtime.models.engines.batch_adapter import BatchAdapter, FusedSums, Rows
+from ensemble_runtime.models.engines.cuda.executor import BatchExecutor
+from ensemble_runtime.models.engines.cuda.fused import GpuFusedModel
+from ensemble_runtime.models.engines.cuda.memory import DeviceInputs
+from ensemble_runtime.models.engines.cuda.streams import StreamExecutor, create_stream_executor, padded_sizes
+from ensemble_runtime.models.engines.fusion import group
+from ensemble_runtime.models.engines.guard import unwrap_engine
+from ensemble_runtime.models.members.fusion import fusion_candidates
+from ensemble_runtime.models.members.loader import load_member
 from support.engines import build_with
 
 LARGEST, ROWS, CLASSES = 6, 32, 3

@@ -12,7 +12,7 @@ import onnxruntime
 import pytest
 import torch
 
-from ensemble_runtime.devices import binding, discovery, nvidia
+from ensemble_runtime.models.devices import binding, discovery, nvidia
 from support.gpu.cpu_kernels import compute_on_cores
 from support.gpu.fake_gpu import DEVICE
 

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 import pytest
 
-from ensemble_runtime.devices.cuda import Event, Stream
-from ensemble_runtime.engines.batch_adapter import BatchAdapter
-from ensemble_runtime.engines.cuda.streams import StreamProgram
+from ensemble_runtime.models.devices.cuda import Event, Stream
+from ensemble_runtime.models.engines.batch_adapter import BatchAdapter
+from ensemble_runtime.models.engines.cuda.streams import StreamProgram
 
 
 @dataclass(frozen=True)

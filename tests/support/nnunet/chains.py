@@ -9,9 +9,9 @@ import numpy as np
 from ensemble_runtime.config import Combination, Serving, TensorSpec
 from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.integrations.nnunet.schema import NnUNetModel
-from ensemble_runtime.transforms.base import Tensors
-from ensemble_runtime.transforms.chain import Chain
-from ensemble_runtime.transforms.registry import ChainSpec, fetch_transform_files, load_chain
+from ensemble_runtime.programs.transforms.base import Tensors
+from ensemble_runtime.programs.transforms.chain import Chain
+from ensemble_runtime.programs.transforms.registry import ChainSpec, fetch_transform_files, load_chain
 from support.nnunet.untrained import Untrained, describe_dataset, describe_plans
 
 

@@ -21,7 +21,7 @@ SERVERS = {
     "ensemble_runtime": "runtime",
     "ensemble_operator.controller": "operator",
     "ensemblectl": "toolkit",
-    "ensemblectl.host.server": "toolkit",
+    "ensemblectl.clients.host.server": "toolkit",
 }
 """The fork server for each main module."""
 _SCRIPT = str(Path(sys.executable).with_name("ensemblectl"))

@@ -20,11 +20,11 @@ from support.warm_start.client import Launch, WarmStarter
 
 _RUNTIME = (
     "ensemble_runtime.commands.table",
-    "ensemble_runtime.handlers",
-    "ensemble_runtime.gateway.command",
-    "ensemble_runtime.gateway.server",
-    "ensemble_runtime.profiling.profiler",
-    "ensemble_runtime.backends.onnx.model",
+    "ensemble_runtime.commands.handlers",
+    "ensemble_runtime.commands.serve",
+    "ensemble_runtime.server.gateway.server",
+    "ensemble_runtime.commands.profiling.profiler",
+    "ensemble_runtime.models.backends.onnx.model",
     "numpy.random",
 )
 _COMMANDS = ("evaluate", "optimize", "plan", "predict", "score", "up", "verify")
@@ -34,8 +34,15 @@ MODULES = {
     "toolkit": (
         *_RUNTIME,
         *(f"ensemblectl.cli.commands.{command}" for command in _COMMANDS),
-        *("ensemblectl.cli.main", "ensemblectl.init.generate", "ensemblectl.describe.models"),
-        *("ensemblectl.verify.references.check", "lightgbm", "onnx", "scipy.optimize", "sklearn.ensemble", "xgboost"),
+        *("ensemblectl.cli.main", "ensemblectl.importing.init.generate", "ensemblectl.importing.describe.models"),
+        *(
+            "ensemblectl.checking.verify.references.check",
+            "lightgbm",
+            "onnx",
+            "scipy.optimize",
+            "sklearn.ensemble",
+            "xgboost",
+        ),
     ),
 }
 

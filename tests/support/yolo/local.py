@@ -13,12 +13,12 @@ import numpy as np
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.manifests.runtime_config import to_runtime_member
-from ensemble_runtime.backends.base import default_cpu_device
-from ensemble_runtime.combine.outputs import combine_outputs
-from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.transforms.registry import load_chain
-from ensemblectl.init.evidence import Hints
-from ensemblectl.init.generate import generate_manifest
+from ensemble_runtime.models.backends.base import default_cpu_device
+from ensemble_runtime.models.combine.outputs import combine_outputs
+from ensemble_runtime.models.members.loader import load_member
+from ensemble_runtime.programs.transforms.registry import load_chain
+from ensemblectl.importing.init.evidence import Hints
+from ensemblectl.importing.init.generate import generate_manifest
 
 Tensors = Mapping[str, np.ndarray]
 

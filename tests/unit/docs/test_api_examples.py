@@ -11,7 +11,7 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 
 from ensemble_runtime.config import Serving
-from ensemble_runtime.gateway.http.app import build_app
+from ensemble_runtime.server.gateway.http.app import build_app
 from support.manual.pages import Page, Step
 
 REFERENCE = Page("docs/reference/inference-api.md")

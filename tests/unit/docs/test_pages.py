@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from ensemble_runtime.config import Serving
-from ensemble_runtime.gateway.http.app import build_app
+from ensemble_runtime.server.gateway.http.app import build_app
 from support.doc_examples import PAGES, ROOT
 
 DOCS = ROOT / "docs"

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from ensemble_runtime.errors import EnsembleError
-from ensemblectl.init.importers import registry
-from ensemblectl.integration_registry import INTEGRATIONS
+from ensemblectl.importing.init.importers import registry
 from ensemblectl.plugins import check_integration
+from ensemblectl.util.integration_registry import INTEGRATIONS
 
 PLUGIN = """
 from ensemblectl.plugins import *

@@ -9,8 +9,8 @@ import pytest
 
 from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest
 from ensemble_runtime.util.registry import PluginError, Registry
-from ensemblectl import hooks
-from ensemblectl.describe.models import describe
+from ensemblectl.importing.describe.models import describe
+from ensemblectl.util import hooks
 from support.yolo.red_box import save_detector, save_segmenter
 
 

@@ -19,10 +19,10 @@ from ensemble_operator.manifests.revision import hash_desired_spec, hash_pod_rev
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import parse_model_profiles
 from ensemble_runtime.config import ModelFormat, ModelSource, Partition, PartitionObjective
-from ensemble_runtime.storage.cache import fetch
-from ensemblectl.local.measured_plans import load_measured_plan
-from ensemblectl.local.planning import PlanningInput, prepare_planning
-from ensemblectl.local.profile_store import ProfileStore, get_default_root
+from ensemble_runtime.data.storage.cache import fetch
+from ensemblectl.running.local.measured_plans import load_measured_plan
+from ensemblectl.running.local.planning import PlanningInput, prepare_planning
+from ensemblectl.running.local.profile_store import ProfileStore, get_default_root
 
 A, B = "a" * 64, "b" * 64
 MIB = 2**20

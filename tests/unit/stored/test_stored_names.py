@@ -17,13 +17,13 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_runtime.backends.python import instantiate_class
-from ensemble_runtime.backends.trees.sklearn import load_estimator
 from ensemble_runtime.config import ModelFormat, ModelSource
-from ensemble_runtime.devices.placement import ON_CPU, load_pickle
+from ensemble_runtime.data.storage.named_libraries import list_named_libraries
 from ensemble_runtime.migrations.names import MOVED_NAMES, migrate_name
-from ensemble_runtime.storage.named_libraries import list_named_libraries
-from ensemblectl.verify.references.libraries import estimators
+from ensemble_runtime.models.backends.python import instantiate_class
+from ensemble_runtime.models.backends.trees.sklearn import load_estimator
+from ensemble_runtime.models.devices.placement import ON_CPU, load_pickle
+from ensemblectl.checking.verify.references.libraries import estimators
 
 STORED = Path(__file__).parent
 NAMES = (STORED / "names.txt").read_text().split()

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from ensemble_runtime.config.verification import SAMPLES_KEY
-from ensemble_runtime.supervise.preparation import fetch_samples
-from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
-from ensemblectl.manifest_file import read_manifest
+from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
+from ensemble_runtime.server.supervise.preparation import fetch_samples
+from ensemblectl.util.manifests.files import read_manifest
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="pickled functions load only on the Python that saved them")

@@ -19,9 +19,9 @@ import pyarrow.parquet
 import pytest
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_runtime.backends.onnx.quantization import quantize_graph
 from ensemble_runtime.config.calibration import Calibration
 from ensemble_runtime.migrations.scores import has_id_types
+from ensemble_runtime.models.backends.onnx.quantization import quantize_graph
 
 RESULTS = sorted(Path(__file__).parent.glob("*/results"))
 CALIBRATIONS = [folder for folder in RESULTS if (folder / "int8.yaml").exists()]

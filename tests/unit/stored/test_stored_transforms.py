@@ -21,7 +21,7 @@ from ensemble_operator.manifests.transforms import find_transform_profile, get_t
 from ensemble_operator.profiles.profile import Point, TransformFacts
 from ensemble_operator.profiles.table import parse_model_profiles
 from ensemble_runtime.config.verification import hash_member
-from ensemblectl.local.profile_store import ProfileStore
+from ensemblectl.running.local.profile_store import ProfileStore
 
 RELEASE = Path(__file__).parent / "a490328a"
 FOLDERS = ("photos", "autogluon", "nnunet")

@@ -20,7 +20,7 @@ from ensemble_operator.controller.kube.resources import ENSEMBLES
 from ensemble_operator.controller.metrics import EnsembleState
 from ensemble_operator.controller.status.conditions import StatusInput, compute_status
 from ensemble_operator.manifests.labels import MANAGER
-from ensemble_runtime.versions.pins import IMAGE_REMEDY
+from ensemble_runtime.config.pins import IMAGE_REMEDY
 
 _MAX_MESSAGE_LENGTH = 1024
 

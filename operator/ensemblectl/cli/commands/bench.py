@@ -10,11 +10,11 @@ from rich.console import Group, RenderableType
 
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.cli.output import OutputFormat, emit
-from ensemblectl.client.load_generator import Load
-from ensemblectl.client.server import ServedModel, resolve_server
-from ensemblectl.local.benchmark import benchmark_server
-from ensemblectl.messages import format_duration
-from ensemblectl.reports.terminal import titled_table
+from ensemblectl.clients.gateway.load_generator import Load
+from ensemblectl.clients.gateway.server import ServedModel, resolve_server
+from ensemblectl.running.local.benchmark import benchmark_server
+from ensemblectl.util.messages import format_duration
+from ensemblectl.util.reports.terminal import titled_table
 
 
 def run_bench(

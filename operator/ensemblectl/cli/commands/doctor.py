@@ -8,8 +8,8 @@ from pathlib import Path
 from rich.text import Text
 
 from ensemblectl.cli.output import OutputFormat, emit
-from ensemblectl.doctor.machine import check_machine
-from ensemblectl.doctor.rendering import format_findings
+from ensemblectl.cluster.doctor.machine import check_machine
+from ensemblectl.cluster.doctor.rendering import format_findings
 
 
 def run_doctor(file: Path | None, output: OutputFormat, *, serve: bool = False) -> int:

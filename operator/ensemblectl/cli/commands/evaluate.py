@@ -5,14 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 from ensemble_runtime.errors import DataError
+from ensemblectl.checking.evaluate.ensemble import EvaluateOptions, evaluate_ensemble, write_evaluation
+from ensemblectl.checking.evaluate.evaluator import Evaluator
+from ensemblectl.checking.evaluate.rendering import render_evaluation, render_evaluation_html
+from ensemblectl.checking.evaluate.worst_files import make_thumbnails
+from ensemblectl.checking.verify.reweighting import reweight_samples
 from ensemblectl.cli.output import OutputFormat, emit, save_html
-from ensemblectl.evaluate.ensemble import EvaluateOptions, evaluate_ensemble, write_evaluation
-from ensemblectl.evaluate.evaluator import Evaluator
-from ensemblectl.evaluate.rendering import render_evaluation, render_evaluation_html
-from ensemblectl.evaluate.worst_files import make_thumbnails
-from ensemblectl.integration_registry import find_hook
-from ensemblectl.manifest_file import read_manifest
-from ensemblectl.verify.reweighting import reweight_samples
+from ensemblectl.util.integration_registry import find_hook
+from ensemblectl.util.manifests.files import read_manifest
 
 
 def show_evaluation(file: Path, options: EvaluateOptions, html: Path | None, output: OutputFormat) -> None:

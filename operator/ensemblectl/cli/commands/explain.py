@@ -11,9 +11,9 @@ from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.manifests.gateway_capacity import describe_gateway_bottleneck
 from ensemble_operator.planner import Plan
 from ensemblectl.cli.output import OutputFormat, emit
-from ensemblectl.client.cluster import Cluster, KubeObject, get_status
-from ensemblectl.inspection.explanation import explain_ensemble, parse_deployed_spec
-from ensemblectl.reports.plan_tables import explanation_document, render_explanation
+from ensemblectl.clients.cluster import Cluster, KubeObject, get_status
+from ensemblectl.cluster.inspection.explanation import explain_ensemble, parse_deployed_spec
+from ensemblectl.util.reports.plan_tables import explanation_document, render_explanation
 
 
 def show_explanation(cluster: Cluster, name: str, output: OutputFormat) -> None:

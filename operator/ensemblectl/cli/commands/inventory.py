@@ -12,9 +12,9 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node
 from ensemble_operator.profiles.table import MIB
 from ensemblectl.cli.output import OutputFormat, emit
-from ensemblectl.client.cluster import Cluster
-from ensemblectl.inspection.devices import Holders, list_devices
-from ensemblectl.reports.terminal import titled_table
+from ensemblectl.clients.cluster import Cluster
+from ensemblectl.cluster.inspection.devices import Holders, list_devices
+from ensemblectl.util.reports.terminal import titled_table
 
 
 def show_inventory(cluster: Cluster, output: OutputFormat) -> None:

@@ -5,16 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 
 from ensemble_runtime.config.verification import Verification
+from ensemblectl.checking.optimize.rendering import render_optimization, render_optimization_html
+from ensemblectl.checking.optimize.run import OptimizeOptions, optimize_ensemble
+from ensemblectl.checking.verify.reweighting import reweight_samples
+from ensemblectl.checking.verify.rows import RowSource
+from ensemblectl.checking.verify.run import update_samples
+from ensemblectl.checking.verify.saved import read_current_results
 from ensemblectl.cli.output import OutputFormat, emit, save_html
 from ensemblectl.data.files import STDIN
-from ensemblectl.manifest_file import read_manifest
-from ensemblectl.messages import note
-from ensemblectl.optimize.rendering import render_optimization, render_optimization_html
-from ensemblectl.optimize.run import OptimizeOptions, optimize_ensemble
-from ensemblectl.verify.reweighting import reweight_samples
-from ensemblectl.verify.rows import RowSource
-from ensemblectl.verify.run import update_samples
-from ensemblectl.verify.saved import read_current_results
+from ensemblectl.util.manifests.files import read_manifest
+from ensemblectl.util.messages import note
 
 _SAMPLE_ROWS = 64
 

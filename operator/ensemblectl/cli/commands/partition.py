@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ensemble_runtime.commands.partition_records import PartitionReport
+from ensemble_runtime.commands.messages.partition import PartitionReport
+from ensemblectl.checking.partition.rendering import render_partition, render_partition_html
 from ensemblectl.cli.output import OutputFormat, emit, save_html
-from ensemblectl.partition.rendering import render_partition, render_partition_html
 
 
 def show_partition(file: Path, report: PartitionReport, html: Path | None, output: OutputFormat) -> None:

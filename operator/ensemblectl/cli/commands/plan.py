@@ -11,16 +11,16 @@ from ensemble_operator.planner import Plan
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.cli.output import OutputFormat, emit, save_html
 from ensemblectl.data.sample import SampleFile
-from ensemblectl.local.plan_selection import SelectedPlan, measure_best_plans, select_plan
-from ensemblectl.local.planning import PlanningInput, advise_real_rows, prepare_planning
-from ensemblectl.local.serving import describe_gateway_limit
-from ensemblectl.reports.plan_tables import (
+from ensemblectl.running.local.plan_selection import SelectedPlan, measure_best_plans, select_plan
+from ensemblectl.running.local.planning import PlanningInput, advise_real_rows, prepare_planning
+from ensemblectl.running.local.serving import describe_gateway_limit
+from ensemblectl.util.reports.plan_tables import (
     explanation_document,
     render_explanation,
     render_explanation_html,
     render_plan,
 )
-from ensemblectl.reports.terminal import titled_table
+from ensemblectl.util.reports.terminal import titled_table
 
 
 def show_plan(

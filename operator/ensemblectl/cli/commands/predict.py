@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from ensemblectl.cli.output import BAD_ROWS_EXIT_CODE, OutputFormat, emit
-from ensemblectl.client.results import to_lists
-from ensemblectl.messages import note
-from ensemblectl.predict.rendering import render_predictions
-from ensemblectl.predict.run import Predictions, PredictOptions, predict_file
+from ensemblectl.clients.gateway.results import to_lists
+from ensemblectl.running.predict.rendering import render_predictions
+from ensemblectl.running.predict.run import Predictions, PredictOptions, predict_file
+from ensemblectl.util.messages import note
 
 
 def show_predictions(address: str, port: int, data: Path, options: PredictOptions, output: OutputFormat) -> int:

@@ -13,10 +13,10 @@ from ensemble_operator.profiles.table import MIB
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.cli.output import OutputFormat, emit
 from ensemblectl.data.sample import SampleFile
-from ensemblectl.local.planning import PlanningInput, advise_real_rows, prepare_planning, with_interference
-from ensemblectl.local.profile_documents import build_profile_document, list_member_profiles
-from ensemblectl.messages import format_duration
-from ensemblectl.reports.terminal import titled_table
+from ensemblectl.running.local.planning import PlanningInput, advise_real_rows, prepare_planning, with_interference
+from ensemblectl.running.local.profile_documents import build_profile_document, list_member_profiles
+from ensemblectl.util.messages import format_duration
+from ensemblectl.util.reports.terminal import titled_table
 
 
 def show_profiles(

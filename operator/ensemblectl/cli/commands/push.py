@@ -19,9 +19,7 @@ from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.api.placement import Image
 from ensemble_operator.manifests.objects import Object
 from ensemble_runtime.config.base import ObjectName
-from ensemblectl.manifest_file import read_text
-from ensemblectl.messages import format_names, note, warn
-from ensemblectl.push.cluster_manifest import (
+from ensemblectl.cluster.push.cluster_manifest import (
     check_required_variables,
     format_documents,
     get_field,
@@ -29,12 +27,14 @@ from ensemblectl.push.cluster_manifest import (
     remove_local_settings,
     set_secret,
 )
-from ensemblectl.push.destination import parse_destination, upload_bundles, warn_if_password_expires
-from ensemblectl.push.files import DATA_FIELDS, SAMPLES_FIELD, Bundle, collect_bundles, find_sources
-from ensemblectl.push.images.builder import parse_reference
-from ensemblectl.push.images.selection import ImageOptions, export_context, pin_environment
-from ensemblectl.push.samples import reduce_samples
-from ensemblectl.push.volumes import place_writes
+from ensemblectl.cluster.push.destination import parse_destination, upload_bundles, warn_if_password_expires
+from ensemblectl.cluster.push.files import DATA_FIELDS, SAMPLES_FIELD, Bundle, collect_bundles, find_sources
+from ensemblectl.cluster.push.images.builder import parse_reference
+from ensemblectl.cluster.push.images.selection import ImageOptions, export_context, pin_environment
+from ensemblectl.cluster.push.samples import reduce_samples
+from ensemblectl.cluster.push.volumes import place_writes
+from ensemblectl.util.manifests.files import read_text
+from ensemblectl.util.messages import format_names, note, warn
 
 _MAX_ANNOTATION_BYTES = 2**18
 """Client-side `kubectl apply` copies an object into an annotation, which Kubernetes limits to this size."""

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ensemblectl.cli.output import BAD_ROWS_EXIT_CODE, OutputFormat, emit
-from ensemblectl.local.serving import Terminated
-from ensemblectl.messages import note
-from ensemblectl.score.options import ScoreOptions
-from ensemblectl.score.parts import Shard
-from ensemblectl.score.rendering import render_scoring_summary
-from ensemblectl.score.run import score_dataset
+from ensemblectl.running.local.serving import Terminated
+from ensemblectl.running.score.options import ScoreOptions
+from ensemblectl.running.score.parts import Shard
+from ensemblectl.running.score.rendering import render_scoring_summary
+from ensemblectl.running.score.run import score_dataset
+from ensemblectl.util.messages import note
 
 _TERMINATED_EXIT_CODE = 143
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import yaml
 
 from ensemblectl.cli.output import BAD_ROWS_EXIT_CODE, OutputFormat, emit
-from ensemblectl.client.cluster import KubeObject
-from ensemblectl.json_text import to_json
-from ensemblectl.score.cluster import ClusterOptions, prepare_job
-from ensemblectl.score.rendering import render_scoring_summary
+from ensemblectl.clients.cluster import KubeObject
+from ensemblectl.running.score.cluster import ClusterOptions, prepare_job
+from ensemblectl.running.score.rendering import render_scoring_summary
+from ensemblectl.util.json_text import to_json
 
 
 class _Dumper(yaml.SafeDumper):

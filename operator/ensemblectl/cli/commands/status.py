@@ -9,8 +9,8 @@ from rich.console import Group, RenderableType
 
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.cli.output import OutputFormat, emit
-from ensemblectl.client.cluster import Cluster, KubeObject, get_status, is_stale
-from ensemblectl.reports.terminal import titled_table
+from ensemblectl.clients.cluster import Cluster, KubeObject, get_status, is_stale
+from ensemblectl.util.reports.terminal import titled_table
 
 _NONE = "-"
 

@@ -18,11 +18,11 @@ from ensemble_runtime.config.example_requests import (
 from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.config.transforms.functions import MULTIPART_TYPE, AppOptions
 from ensemble_runtime.config.transforms.spec import find_app_options
+from ensemblectl.checking.optimize.hint import suggest_optimization
 from ensemblectl.cli.output import OutputFormat, emit
-from ensemblectl.client.server import API_KEY_VARIABLE
-from ensemblectl.messages import announce, note
-from ensemblectl.optimize.hint import suggest_optimization
-from ensemblectl.up.foreground import Deployment, serve_manifest
+from ensemblectl.clients.gateway.server import API_KEY_VARIABLE
+from ensemblectl.running.up.foreground import Deployment, serve_manifest
+from ensemblectl.util.messages import announce, note
 
 if TYPE_CHECKING:
     from ensemblectl.data.sample import SampleFile
@@ -47,7 +47,7 @@ def serve(
 
     def print_plan(deployment: Deployment) -> None:
         if verbose and output is OutputFormat.TABLE:
-            from ensemblectl.reports.plan_tables import render_plan  # it imports the solver
+            from ensemblectl.util.reports.plan_tables import render_plan  # it imports the solver
 
             emit(output, None, lambda: render_plan(deployment.plan, deployment.measured_rate))
 

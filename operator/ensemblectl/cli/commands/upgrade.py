@@ -10,7 +10,7 @@ import typer
 
 from ensemble_operator.api.runtime_upgrades import UpgradeProgress, select_upgrades
 from ensemble_operator.api.status import ConditionType, RuntimeState
-from ensemblectl.client.cluster import Cluster, KubeObject, get_status
+from ensemblectl.clients.cluster import Cluster, KubeObject, get_status
 from ensemblectl.errors import ServerRefusedError
 
 _POLL_SECONDS = 2.0

@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from ensemble_runtime.errors import UnverifiedError, VerificationError
+from ensemblectl.checking.verify.rendering import render_report
+from ensemblectl.checking.verify.run import VerifyOptions, verify_manifest, verify_saved_manifest, verify_server
+from ensemblectl.checking.verify.samples import store_samples
+from ensemblectl.checking.verify.saved import SavedResults
 from ensemblectl.cli.output import OutputFormat, emit
-from ensemblectl.messages import note, summarize_messages, warn
-from ensemblectl.verify.rendering import render_report
-from ensemblectl.verify.run import VerifyOptions, verify_manifest, verify_saved_manifest, verify_server
-from ensemblectl.verify.samples import store_samples
-from ensemblectl.verify.saved import SavedResults
+from ensemblectl.util.messages import note, summarize_messages, warn
 
 
 def show_saved_verification(

@@ -12,8 +12,8 @@ from zipfile import BadZipFile
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.data.tables.batches import Batch, Selection, TableReader
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.batches import Batch, Selection, TableReader
 from ensemble_runtime.util.npz import load_numpy_file
 from ensemblectl.data.readers.values import convert_array, convert_json_values, convert_values
 

@@ -9,9 +9,9 @@ from typing import IO, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.data.tables.batches import Batch, Selection, TableReader
+from ensemble_runtime.data.tables.file_records import RecordBatch
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.batches import Batch, Selection, TableReader
-from ensemble_runtime.tables.file_records import RecordBatch
 from ensemblectl.data.readers.formats import import_pyarrow, is_storage_failure
 from ensemblectl.data.readers.values import add_axis, convert_json_values, convert_values
 

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.data.tables.batches import Batch, Selection, TableReader
+from ensemble_runtime.data.tables.columns import find_columns
+from ensemble_runtime.data.tables.file_records import RecordBatch
+from ensemble_runtime.data.tables.parsing import Warn, compose_accents
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.batches import Batch, Selection, TableReader
-from ensemble_runtime.tables.columns import find_columns
-from ensemble_runtime.tables.file_records import RecordBatch
-from ensemble_runtime.tables.parsing import Warn, compose_accents
 from ensemblectl.data.readers.arrays import MappingReader
 from ensemblectl.data.readers.json_layouts import extract_columns
 from ensemblectl.data.readers.values import convert_json_values, convert_values

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from typing import IO, Any
 
+from ensemble_runtime.data.tables.batches import TableReader
+from ensemble_runtime.data.tables.csv_tables import CsvReader
+from ensemble_runtime.data.tables.decoding import decode_lines
+from ensemble_runtime.data.tables.parsing import Warn
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.batches import TableReader
-from ensemble_runtime.tables.csv_tables import CsvReader
-from ensemble_runtime.tables.decoding import decode_lines
-from ensemble_runtime.tables.parsing import Warn
 from ensemblectl.data.readers.arrays import NpyRangeReader, NumpyReader
 from ensemblectl.data.readers.arrow_tables import ParquetReader
 from ensemblectl.data.readers.formats import (

@@ -10,7 +10,7 @@ from urllib.parse import unquote
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.tables.batches import Batch, Selection, TableReader
+from ensemble_runtime.data.tables.batches import Batch, Selection, TableReader
 from ensemblectl.data.readers.values import convert_values
 
 _NULL = "__HIVE_DEFAULT_PARTITION__"

@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.data.tables.batches import Batch, Selection
+from ensemble_runtime.data.tables.json_values import MAX_DEPTH, JsonValueError, dump_json
+from ensemble_runtime.data.tables.parsing import parse_column, to_number_array
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.batches import Batch, Selection
-from ensemble_runtime.tables.json_values import MAX_DEPTH, JsonValueError, dump_json
-from ensemble_runtime.tables.parsing import parse_column, to_number_array
 
 Array = NDArray[Any]
 

@@ -1,6 +1,6 @@
 """Imports and verifies AutoGluon's tabular predictors."""
 
-from ensemblectl.integration_registry import Integration
+from ensemblectl.util.integration_registry import Integration
 
 INTEGRATION = Integration(
     importer="ensemblectl.integrations.autogluon.importer:IMPORTER",

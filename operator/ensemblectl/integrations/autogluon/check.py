@@ -8,17 +8,17 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.compare.differences import ValuePair, summarize_differences
+from ensemble_runtime.checks.differences import ValuePair, summarize_differences
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.autogluon.loading import load_predictor
+from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.util.bisection import bisect_failures
+from ensemblectl.checking.verify.commands import MemberCheck, RejectedRow, UnverifiedReason
+from ensemblectl.checking.verify.references.libraries.base import Array, NoReferenceError, ReferenceFailedError
+from ensemblectl.checking.verify.references.threads import compare_on_either_thread_count
+from ensemblectl.checking.verify.references.user_files import read_user_rows
 from ensemblectl.integrations.autogluon.commands import PredictorCheckRequest
 from ensemblectl.integrations.autogluon.reference import build_frame, predict_rows
-from ensemblectl.verify.commands import MemberCheck, RejectedRow, UnverifiedReason
-from ensemblectl.verify.references.libraries.base import Array, NoReferenceError, ReferenceFailedError
-from ensemblectl.verify.references.threads import compare_on_either_thread_count
-from ensemblectl.verify.references.user_files import read_user_rows
 
 _CHANGED = "the manifest or the predictor has changed since the import; run `ensemblectl init` again"
 _ROUNDING = "if few rows differ, a rounding error of one stack level has crossed a split of the next; otherwise "

@@ -8,13 +8,13 @@ from typing import Any
 from pydantic import Field
 from typing_extensions import TypedDict
 
+from ensemble_runtime.checks.tolerances import Tolerance
 from ensemble_runtime.commands.base import Command
-from ensemble_runtime.compare.tolerances import Tolerance
 from ensemble_runtime.config.base import Schema
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.model_description import SampleColumn
 from ensemble_runtime.integrations.autogluon.options import FOLD_FORMAT
-from ensemblectl.verify.commands import DataFile, MemberCheck
+from ensemblectl.checking.verify.commands import DataFile, MemberCheck
 
 
 class PredictorImportRequest(Schema):

@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.config import DeviceKind, Hosting, ModelFormat, Rule
+from ensemble_runtime.config.pins import Pins
 from ensemble_runtime.integrations.autogluon.versions import read_versions
-from ensemble_runtime.versions.pins import Pins
-from ensemblectl.host.client import run_runtime_command
-from ensemblectl.init.decisions import Decisions
-from ensemblectl.init.importers.base import ImportedEnsemble, Importer, ImportRequest
+from ensemblectl.clients.host.client import run_runtime_command
+from ensemblectl.importing.init.decisions import Decisions
+from ensemblectl.importing.init.importers.base import ImportedEnsemble, Importer, ImportRequest
 from ensemblectl.integrations.autogluon.commands import IMPORT_PREDICTOR, ImportedPredictor, PredictorImportRequest
-from ensemblectl.messages import format_names
+from ensemblectl.util.messages import format_names
 
 _BATCH_SIZES = [1, 32, 256]
 """Fewer than the default, because each is profiled for each fold. Trees gain from large batches."""

@@ -8,9 +8,13 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config import ColumnType, TensorSpec
-from ensemblectl.verify.references.libraries.base import Array, ReferenceFailedError
-from ensemblectl.verify.references.libraries.frames import find_declared_columns, find_literal_values, keep_words
-from ensemblectl.verify.references.libraries.rows import UserRows
+from ensemblectl.checking.verify.references.libraries.base import Array, ReferenceFailedError
+from ensemblectl.checking.verify.references.libraries.frames import (
+    find_declared_columns,
+    find_literal_values,
+    keep_words,
+)
+from ensemblectl.checking.verify.references.libraries.rows import UserRows
 
 
 def build_frame(predictor: Any, rows: UserRows, inputs: Sequence[TensorSpec]) -> Any:

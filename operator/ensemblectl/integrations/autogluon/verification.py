@@ -9,12 +9,12 @@ from urllib.parse import unquote, urlsplit
 from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.integrations.autogluon.options import AutoGluonOptions
 from ensemble_runtime.util.npz import write_npz
-from ensemblectl.host.client import run_runtime_command
+from ensemblectl.checking.verify.commands import MemberCheck, UnverifiedReason
+from ensemblectl.checking.verify.members import describe_data_file, request_outputs
+from ensemblectl.checking.verify.served_items import ENSEMBLE, ServedItems
+from ensemblectl.clients.host.client import run_runtime_command
 from ensemblectl.integrations.autogluon.commands import CHECK_PREDICTOR, PredictorCheckRequest
-from ensemblectl.messages import note_if_no_tty
-from ensemblectl.verify.commands import MemberCheck, UnverifiedReason
-from ensemblectl.verify.members import describe_data_file, request_outputs
-from ensemblectl.verify.served_items import ENSEMBLE, ServedItems
+from ensemblectl.util.messages import note_if_no_tty
 
 
 def check_predictor(served: ServedItems) -> MemberCheck:

@@ -15,11 +15,11 @@ import torch
 import transformers
 from transformers.utils import cached_file
 
-from ensemble_runtime.backends.tokenizer import TOKEN_TENSORS
 from ensemble_runtime.config.model_description import EXPORT_SOURCE_KEY
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
-from ensemblectl.export.checkpoint import read_checkpoint
-from ensemblectl.export.job import ExportJob, Tensors, format_keys, make_examples
+from ensemble_runtime.models.backends.tokenizer import TOKEN_TENSORS
+from ensemblectl.importing.export.checkpoint import read_checkpoint
+from ensemblectl.importing.export.job import ExportJob, Tensors, format_keys, make_examples
 from ensemblectl.integrations.huggingface.image_preprocessing import parse_image_preprocessing
 
 _HEADS = {

@@ -7,7 +7,13 @@ from dataclasses import replace
 
 from ensemble_runtime.config.model_description import DeclaredTask
 from ensemble_runtime.errors import ModelInvalidError
-from ensemblectl.describe.metadata import Entries, MetadataSources, ModelMetadata, list_class_names, match_task
+from ensemblectl.importing.describe.metadata import (
+    Entries,
+    MetadataSources,
+    ModelMetadata,
+    list_class_names,
+    match_task,
+)
 from ensemblectl.integrations.huggingface.image_preprocessing import parse_image_preprocessing
 
 _MAX_SAMPLING_RATE = 192_000

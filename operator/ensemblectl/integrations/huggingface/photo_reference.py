@@ -14,11 +14,16 @@ from typing import Any
 import numpy as np
 from PIL import ExifTags, Image, ImageOps
 
+from ensemblectl.checking.verify.references.libraries.base import Array, NoReferenceError, Outputs, Reference
+from ensemblectl.checking.verify.references.libraries.networks import open_network
+from ensemblectl.checking.verify.references.libraries.photos import (
+    GRAPH_ROUNDING,
+    PhotoSubject,
+    adopt_rounding,
+    pad_boxes,
+)
 from ensemblectl.integrations.huggingface.image_preprocessing import GUESSED, has_guessed_preprocessing
 from ensemblectl.integrations.huggingface.text_reference import find_score_kind
-from ensemblectl.verify.references.libraries.base import Array, NoReferenceError, Outputs, Reference
-from ensemblectl.verify.references.libraries.networks import open_network
-from ensemblectl.verify.references.libraries.photos import GRAPH_ROUNDING, PhotoSubject, adopt_rounding, pad_boxes
 
 _PROBE_SIZE = (96, 64)
 _TOP_BOXES = 100

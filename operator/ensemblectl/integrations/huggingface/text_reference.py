@@ -15,7 +15,7 @@ import numpy as np
 
 from ensemble_runtime.config import Member, ModelFormat, ModelSource, OutputKind
 from ensemble_runtime.config.model_description import EXPORT_SOURCE_KEY
-from ensemblectl.verify.references.libraries.base import (
+from ensemblectl.checking.verify.references.libraries.base import (
     Array,
     Hypothesis,
     Outputs,
@@ -23,8 +23,8 @@ from ensemblectl.verify.references.libraries.base import (
     ReferenceFailedError,
     Subject,
 )
-from ensemblectl.verify.references.libraries.networks import open_session, run_session
-from ensemblectl.verify.references.libraries.rows import UserRows, select_texts
+from ensemblectl.checking.verify.references.libraries.networks import open_session, run_session
+from ensemblectl.checking.verify.references.libraries.rows import UserRows, select_texts
 
 _COMMON_LENGTHS = (64, 128, 256, 384, 512, 1024)
 _WEIGHT_FILES = ("model.safetensors", "pytorch_model.bin")

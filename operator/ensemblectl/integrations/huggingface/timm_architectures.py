@@ -12,8 +12,8 @@ import timm
 import torch
 
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
-from ensemblectl.export.checkpoint import ARCH_FORMS, Checkpoint, find_tensor, match_weights
-from ensemblectl.export.job import ExportJob, Tensors, format_keys
+from ensemblectl.importing.export.checkpoint import ARCH_FORMS, Checkpoint, find_tensor, match_weights
+from ensemblectl.importing.export.job import ExportJob, Tensors, format_keys
 
 _MAX_CHANNELS = 16
 """A first convolution with more input channels follows a space-to-depth layer."""

@@ -1,6 +1,6 @@
 """Imports, verifies and evaluates nnU-Net's result folders."""
 
-from ensemblectl.integration_registry import Integration
+from ensemblectl.util.integration_registry import Integration
 
 INTEGRATION = Integration(
     importer="ensemblectl.integrations.nnunet.importer:IMPORTER",

@@ -18,12 +18,12 @@ from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.errors import DataError, ManifestError
 from ensemble_runtime.integrations.nnunet.schema import read_model
-from ensemblectl.client.server import describe_model
+from ensemblectl.checking.evaluate.ensemble import EvaluateOptions
+from ensemblectl.checking.evaluate.evaluator import EvaluatorResult
+from ensemblectl.clients.gateway.server import describe_model
 from ensemblectl.data.file_layout import Item
 from ensemblectl.data.inputs import DataOptions
 from ensemblectl.data.items import list_items
-from ensemblectl.evaluate.ensemble import EvaluateOptions
-from ensemblectl.evaluate.evaluator import EvaluatorResult
 from ensemblectl.integrations.nnunet.layout import find_labels
 from ensemblectl.integrations.nnunet.masks import (
     Masks,
@@ -33,11 +33,11 @@ from ensemblectl.integrations.nnunet.masks import (
     write_masks,
 )
 from ensemblectl.integrations.nnunet.report import MaskEvaluationReport, VariantScores, find_lowest_dice
-from ensemblectl.local.offline_plans import plan_few_rows
-from ensemblectl.local.private_server import OfflineServer, to_offline_manifest
-from ensemblectl.manifest_editor import set_transform, to_flow_yaml
-from ensemblectl.manifest_file import edit_manifest
-from ensemblectl.messages import note, note_if_no_tty
+from ensemblectl.running.local.offline_plans import plan_few_rows
+from ensemblectl.running.local.private_server import OfflineServer, to_offline_manifest
+from ensemblectl.util.manifests.editor import set_transform, to_flow_yaml
+from ensemblectl.util.manifests.files import edit_manifest
+from ensemblectl.util.messages import note, note_if_no_tty
 
 _CASCADE = PatchCascadeOptions.type_name
 _WINDOWS = "SlidingWindows"

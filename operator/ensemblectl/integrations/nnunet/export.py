@@ -14,13 +14,13 @@ import torch
 from nnunetv2.inference.predict_from_raw_data import nnUNetPredictor
 from nnunetv2.postprocessing.remove_connected_components import remove_all_but_largest_component_from_segmentation
 
-from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.compare import tolerances
-from ensemble_runtime.compare.outputs import relative_difference
+from ensemble_runtime.checks import tolerances
+from ensemble_runtime.checks.outputs import relative_difference
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.integrations.nnunet.schema import LOGITS, MODEL_FILE, PATCH, NnUNetModel, name_member
-from ensemblectl.authoring.onnx_file import OnnxFile
-from ensemblectl.authoring.torch_export import TorchExport
+from ensemble_runtime.models.backends.checks import summarize_error
+from ensemblectl.importing.authoring.onnx_file import OnnxFile
+from ensemblectl.importing.authoring.torch_export import TorchExport
 from ensemblectl.integrations.nnunet.commands import ExportedFolds, FoldExportRequest
 
 

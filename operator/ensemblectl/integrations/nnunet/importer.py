@@ -21,11 +21,11 @@ from ensemble_runtime.integrations.nnunet.schema import (
     name_member,
     read_model,
 )
-from ensemblectl.host.client import run_runtime_command
-from ensemblectl.init.importers.base import ImportedEnsemble, Importer, ImportRequest
+from ensemblectl.clients.host.client import run_runtime_command
+from ensemblectl.importing.init.importers.base import ImportedEnsemble, Importer, ImportRequest
 from ensemblectl.integrations.nnunet.commands import EXPORT_FOLDS, ExportedFolds, FoldExportRequest
 from ensemblectl.integrations.nnunet.sizing import choose_body_mib, choose_scan_memory, describe_pod_memory
-from ensemblectl.messages import format_names, note_if_no_tty
+from ensemblectl.util.messages import format_names, note_if_no_tty
 
 _FOLD = re.compile(r"fold_(0|[1-9]\d*|all)")
 _DATASET = re.compile(r"Dataset\d{3}.*")

@@ -13,7 +13,7 @@ from ensemble_runtime.integrations.nnunet.schema import FILE_ENDINGS
 from ensemble_runtime.util.installation import suggest_packages
 from ensemblectl.data.file_layout import FileLayout, Item, Mask
 from ensemblectl.data.listing import DataFile
-from ensemblectl.messages import format_names
+from ensemblectl.util.messages import format_names
 
 _ENDINGS = "|".join(map(re.escape, FILE_ENDINGS))
 _FILE_NAME = re.compile(rf"(?P<case>.+?)(_(?P<channel>\d{{4}}))?({_ENDINGS})", re.IGNORECASE | re.DOTALL)

@@ -12,14 +12,14 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.integrations.nnunet.options import PLANS, NnUNetOptions
 from ensemble_runtime.integrations.nnunet.schema import MASK
-from ensemblectl.client.inference import InferenceResult, RequestSender
-from ensemblectl.client.server import ServedModel
+from ensemblectl.clients.gateway.inference import InferenceResult, RequestSender
+from ensemblectl.clients.gateway.server import ServedModel
+from ensemblectl.clients.host.client import run_runtime_command
 from ensemblectl.data.file_layout import Item
 from ensemblectl.data.items import to_file_inputs
-from ensemblectl.host.client import run_runtime_command
 from ensemblectl.integrations.nnunet.commands import COMPARE_MASKS, MaskComparison, MaskComparisonRequest
-from ensemblectl.local.models import fetch_transform_file
-from ensemblectl.predict.run import show_row_progress
+from ensemblectl.running.local.models import fetch_transform_file
+from ensemblectl.running.predict.run import show_row_progress
 
 
 @dataclass(frozen=True)

@@ -15,12 +15,12 @@ from nnunetv2.inference.predict_from_raw_data import nnUNetPredictor
 from nnunetv2.postprocessing.remove_connected_components import load_postprocess_save
 from nnunetv2.utilities.plans_handling.plans_handler import PlansManager
 
-from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.compare.tolerances import AFFINE_MILLIMETRES
+from ensemble_runtime.checks.tolerances import AFFINE_MILLIMETRES
 from ensemble_runtime.errors import DataError, ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.integrations.nnunet.masks import decode_mask_file
 from ensemble_runtime.integrations.nnunet.nifti import format_size
 from ensemble_runtime.integrations.nnunet.schema import NnUNetModel, read_model
+from ensemble_runtime.models.backends.checks import summarize_error
 from ensemblectl.integrations.nnunet.commands import (
     MaskComparison,
     MaskComparisonRequest,

@@ -11,7 +11,7 @@ from rich.console import Group, RenderableType
 
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.integrations.nnunet.commands import MaskComparison
-from ensemblectl.reports.terminal import titled_table
+from ensemblectl.util.reports.terminal import titled_table
 
 Comparisons = Mapping[str, MaskComparison]
 """By case."""

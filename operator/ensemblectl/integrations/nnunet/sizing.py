@@ -10,7 +10,7 @@ from ensemble_runtime.config import IN_FLIGHT, Serving
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES, MAX_ARENA_BYTES
 from ensemble_runtime.integrations.nnunet.memory import NetworkSize, ScanSize, estimate_scan_bytes
 from ensemble_runtime.integrations.nnunet.schema import NnUNetModel
-from ensemblectl.init.decisions import Decisions
+from ensemblectl.importing.init.decisions import Decisions
 
 _GIB = 2**30
 _SIZE_MARGIN = 3

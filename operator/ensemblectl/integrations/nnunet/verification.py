@@ -8,17 +8,17 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_runtime.compare.comparison import Comparison
+from ensemble_runtime.checks.comparison import Comparison
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.integrations.nnunet.options import NnUNetOptions
 from ensemble_runtime.integrations.nnunet.schema import MASK, name_member
+from ensemblectl.checking.verify.commands import DeliberateDifference, MemberCheck, UnverifiedReason
+from ensemblectl.checking.verify.served_items import ENSEMBLE, ServedItems
+from ensemblectl.clients.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.data.file_layout import Item
-from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.integrations.nnunet.commands import PREDICT_MASKS, MaskComparison, ReferenceMask, ReferenceRequest
 from ensemblectl.integrations.nnunet.masks import compare_masks, fetch_plans, get_file_ending, write_masks
-from ensemblectl.messages import note_if_no_tty, progress
-from ensemblectl.verify.commands import DeliberateDifference, MemberCheck, UnverifiedReason
-from ensemblectl.verify.served_items import ENSEMBLE, ServedItems
+from ensemblectl.util.messages import note_if_no_tty, progress
 
 _VOXELS_PER_TOLERANCE = 0.1
 """The share of voxels that may differ, in units of the members' tolerance: 0.01% in FP32 on a CPU. It is not zero,

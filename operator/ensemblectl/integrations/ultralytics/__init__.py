@@ -1,5 +1,5 @@
 """Writes the manifest for the exports of Ultralytics."""
 
-from ensemblectl.integration_registry import Integration
+from ensemblectl.util.integration_registry import Integration
 
 INTEGRATION = Integration(signature="ensemblectl.integrations.ultralytics.signature:infer_photo_signature")

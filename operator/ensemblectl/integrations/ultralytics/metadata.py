@@ -11,7 +11,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from ensemble_runtime.config.model_description import ImagePreprocessing, Signature, UltralyticsExport
-from ensemblectl.describe.metadata import MetadataSources, ModelMetadata
+from ensemblectl.importing.describe.metadata import MetadataSources, ModelMetadata
 
 _QUERY_HEAD = re.compile(r"rt-?detr", re.IGNORECASE)
 

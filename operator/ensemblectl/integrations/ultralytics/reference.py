@@ -15,8 +15,13 @@ import numpy as np
 from PIL import Image, ImageOps
 
 from ensemble_runtime.config import ModelFormat
-from ensemblectl.verify.references.libraries.base import Hypothesis, Outputs, Reference, ReferenceFailedError
-from ensemblectl.verify.references.libraries.photos import GRAPH_ROUNDING, PhotoSubject, adopt_rounding, pad_boxes
+from ensemblectl.checking.verify.references.libraries.base import Hypothesis, Outputs, Reference, ReferenceFailedError
+from ensemblectl.checking.verify.references.libraries.photos import (
+    GRAPH_ROUNDING,
+    PhotoSubject,
+    adopt_rounding,
+    pad_boxes,
+)
 
 _SUFFIXES: dict[str, str] = {ModelFormat.ONNX: ".onnx", ModelFormat.TORCH_SCRIPT: ".torchscript"}
 _MAX_BOXES = 300

@@ -8,15 +8,15 @@ from dataclasses import dataclass, replace
 from ensemble_runtime.config import Datatype, OutputKind, Rule
 from ensemble_runtime.config.model_description import TensorSignature
 from ensemble_runtime.config.rules import DEFAULT_RULE
-from ensemblectl.choices import Normalization
-from ensemblectl.init.evidence import Hints, InspectedModel
-from ensemblectl.init.generate import ImageOptions
-from ensemblectl.init.preprocessing.image_graph import ImageGraph
-from ensemblectl.init.preprocessing.images import infer_image_signature
-from ensemblectl.init.signature import EnsembleSignature, infer_precision, infer_signature
-from ensemblectl.init.tasks import parse_task_options
-from ensemblectl.init.tensors import EnsembleTensor
-from ensemblectl.messages import format_names
+from ensemblectl.importing.init.evidence import Hints, InspectedModel
+from ensemblectl.importing.init.generate import ImageOptions
+from ensemblectl.importing.init.preprocessing.image_graph import ImageGraph
+from ensemblectl.importing.init.preprocessing.images import infer_image_signature
+from ensemblectl.importing.init.signature import EnsembleSignature, infer_precision, infer_signature
+from ensemblectl.importing.init.tasks import parse_task_options
+from ensemblectl.importing.init.tensors import EnsembleTensor
+from ensemblectl.util.choices import Normalization
+from ensemblectl.util.messages import format_names
 
 _CHANNELS = 3
 _IMAGES = "images"

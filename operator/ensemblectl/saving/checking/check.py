@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ensemble_runtime.compare.comparison import Comparison, StepMismatch
+from ensemble_runtime.checks.comparison import Comparison, StepMismatch
 from ensemblectl.saving.checking.isolation import prepare_python
 from ensemblectl.saving.errors import SaveError
 

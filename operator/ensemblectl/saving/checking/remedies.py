@@ -10,10 +10,10 @@ from typing import Any
 
 from ensemble_runtime.config import DeviceKind, ModelFormat
 from ensemble_runtime.config.formats import format_info
-from ensemblectl.messages import format_names
 from ensemblectl.saving.checking.check import ServerCheck, TooManyFlipsError, VerificationError, verify_in_new_process
 from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.saving.writing.gpu_settings import is_eager_torch
+from ensemblectl.util.messages import format_names
 
 _GPU_WORDS = re.compile("CUDA|NVIDIA", re.IGNORECASE)
 

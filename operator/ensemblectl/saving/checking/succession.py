@@ -12,10 +12,10 @@ from ensemble_operator.api.signature import list_breaking_changes
 from ensemble_operator.manifests.revision import check_fixed_fields, check_rollout_settings
 from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.errors import ManifestError
-from ensemblectl.local.training.wheels import PACKAGES
-from ensemblectl.manifest_file import read_text
+from ensemblectl.running.local.training.wheels import PACKAGES
 from ensemblectl.saving.packing.distributions.wheels import is_saved_wheel
 from ensemblectl.saving.writing.folder import MANIFEST
+from ensemblectl.util.manifests.files import read_text
 
 _MAX_CHANGES = 4
 

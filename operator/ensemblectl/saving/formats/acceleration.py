@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ensemble_runtime.backends.trees.model import Estimator, NestedForests
-from ensemble_runtime.engines.openvino import explain_missing_openvino
-from ensemble_runtime.engines.trees.availability import explain_missing_kernel
-from ensemble_runtime.engines.trees.compiler import has_numba
+from ensemble_runtime.models.backends.trees.model import Estimator, NestedForests
+from ensemble_runtime.models.engines.openvino import explain_missing_openvino
+from ensemble_runtime.models.engines.trees.availability import explain_missing_kernel
+from ensemble_runtime.models.engines.trees.compiler import has_numba
 from ensemblectl.saving.formats.stored import ACCELERATED, NOT_ACCELERATED, StoredMember
 from ensemblectl.saving.reading.definition import Model
 
@@ -67,7 +67,7 @@ def describe_acceleration(
 
 def describe_estimator_engines(estimator: Estimator) -> str:
     """Like `describe_tree_engines`, for a scikit-learn estimator, whose steps may have an engine too."""
-    from ensemble_runtime.engines.pipelines.compiler import has_kernels  # it imports scikit-learn
+    from ensemble_runtime.models.engines.pipelines.compiler import has_kernels  # it imports scikit-learn
 
     description = describe_tree_engines(estimator)
     if description.startswith(_IN_LIBRARY) and has_kernels(estimator):

@@ -6,7 +6,7 @@ import sys
 import traceback
 from collections.abc import Iterable
 
-from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.models.backends.checks import summarize_error
 from ensemblectl.saving.formats.stored import CAUSE_CHARACTERS, UnsuitableError
 from ensemblectl.saving.packing.user_code import is_user_module
 

@@ -13,8 +13,8 @@ import numpy as np
 import onnx
 from onnx import helper, numpy_helper
 
-from ensemble_runtime.backends.onnx.graph import find_required_nodes, get_attribute, read_graph
-from ensemble_runtime.storage.external_data import has_bytes
+from ensemble_runtime.data.storage.external_data import has_bytes
+from ensemble_runtime.models.backends.onnx.graph import find_required_nodes, get_attribute, read_graph
 
 _HEIGHT_AXIS = "ensembles:height_axis"
 _SUFFIX = ":2d"

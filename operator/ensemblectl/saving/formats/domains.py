@@ -6,7 +6,7 @@ from typing import Any
 
 from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.config.model_description import FeatureUse
-from ensemble_runtime.functions.layout import Form, MemberLayout
+from ensemble_runtime.programs.functions.layout import Form, MemberLayout
 from ensemblectl.saving.formats.stored import StoredMember
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from ensemble_runtime.transforms.base import Tensors
-from ensemblectl.authoring.dimensions import MAX_CHECKED_BYTES
-from ensemblectl.authoring.guards import Guards
+from ensemble_runtime.programs.transforms.base import Tensors
+from ensemblectl.importing.authoring.dimensions import MAX_CHECKED_BYTES
+from ensemblectl.importing.authoring.guards import Guards
 from ensemblectl.saving.formats.sizes import (
     list_batch_dimensions,
     list_length_dimensions,

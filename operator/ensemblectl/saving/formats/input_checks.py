@@ -14,11 +14,11 @@ import numpy as np
 import onnx
 from onnx import helper
 
-from ensemble_runtime.backends.onnx.graph import find_required_nodes, node_inputs
-from ensemble_runtime.backends.onnx.input_checks import Checks, Operand, list_operands
-from ensemble_runtime.functions.layout import IndexRanges
-from ensemble_runtime.transforms.base import Array, Tensors
-from ensemblectl.authoring.onnx_file import OnnxFile
+from ensemble_runtime.models.backends.onnx.graph import find_required_nodes, node_inputs
+from ensemble_runtime.models.backends.onnx.input_checks import Checks, Operand, list_operands
+from ensemble_runtime.programs.functions.layout import IndexRanges
+from ensemble_runtime.programs.transforms.base import Array, Tensors
+from ensemblectl.importing.authoring.onnx_file import OnnxFile
 
 
 def add_input_checks(path: Path, examples: Sequence[Tensors]) -> dict[str, IndexRanges]:

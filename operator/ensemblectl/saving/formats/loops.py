@@ -12,7 +12,7 @@ import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.overrides import TorchFunctionMode
 
-from ensemblectl.authoring.dimensions import MAX_CHECKED_ROWS
+from ensemblectl.importing.authoring.dimensions import MAX_CHECKED_ROWS
 from ensemblectl.saving.formats.stored import Task
 
 

@@ -12,15 +12,14 @@ from typing import Any
 
 import torch
 
-from ensemble_runtime.compare import tolerances
+from ensemble_runtime.checks import tolerances
 from ensemble_runtime.config import ModelFormat, TensorSpec
-from ensemble_runtime.functions.calls import pass_arguments
-from ensemble_runtime.functions.layout import Form, MemberLayout
-from ensemble_runtime.functions.member import concatenate
-from ensemble_runtime.functions.structures import flatten_output, rebuild
-from ensemble_runtime.versions.pins import make_pins
-from ensemblectl.authoring.torch_export import FrozenLine, TorchExport, record_frozen_lines
-from ensemblectl.messages import note, show_notes
+from ensemble_runtime.config.pins import make_pins
+from ensemble_runtime.programs.functions.calls import pass_arguments
+from ensemble_runtime.programs.functions.layout import Form, MemberLayout
+from ensemble_runtime.programs.functions.member import concatenate
+from ensemble_runtime.programs.functions.structures import flatten_output, rebuild
+from ensemblectl.importing.authoring.torch_export import FrozenLine, TorchExport, record_frozen_lines
 from ensemblectl.saving.formats import folds
 from ensemblectl.saving.formats.causes import add_user_line
 from ensemblectl.saving.formats.convolutions import convert_1d_convolutions
@@ -33,6 +32,7 @@ from ensemblectl.saving.packing.capture.network_files import strip_onnx_file, st
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.reading.module_state import preserve_module
 from ensemblectl.saving.running.prober import call_with_limit
+from ensemblectl.util.messages import note, show_notes
 
 EXPORT_SECONDS = 240.0
 """The CPU time of an exporter, with its checks."""

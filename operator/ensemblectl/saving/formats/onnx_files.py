@@ -6,12 +6,12 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from ensemble_runtime.compare import tolerances
+from ensemble_runtime.checks import tolerances
 from ensemble_runtime.config import ModelFormat
-from ensemble_runtime.storage.external_data import list_model_files
-from ensemblectl.authoring.onnx_file import OnnxFile
-from ensemblectl.export.commands import EXPORT, ExportRequest
-from ensemblectl.host.client import RuntimeCommandError, run_runtime_command
+from ensemble_runtime.data.storage.external_data import list_model_files
+from ensemblectl.clients.host.client import RuntimeCommandError, run_runtime_command
+from ensemblectl.importing.authoring.onnx_file import OnnxFile
+from ensemblectl.importing.export.commands import EXPORT, ExportRequest
 from ensemblectl.saving.formats.stored import StoredMember, Task, UnsuitableError, check_outputs, naming_shapes
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ensemble_runtime.functions.member import predict_rows
-from ensemble_runtime.transforms.base import Tensors
-from ensemblectl.authoring.dimensions import MAX_CHECKED_ROWS, Axis, Dimension
+from ensemble_runtime.programs.functions.member import predict_rows
+from ensemble_runtime.programs.transforms.base import Tensors
+from ensemblectl.importing.authoring.dimensions import MAX_CHECKED_ROWS, Axis, Dimension
 from ensemblectl.saving.formats.stored import Example, Task
 
 _SHORT_LENGTH = 3

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.backends.trees.features import Feature
-from ensemble_runtime.compare.outputs import relative_difference
+from ensemble_runtime.checks.outputs import relative_difference
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.functions.layout import IndexRanges, MemberLayout
-from ensemble_runtime.transforms.base import Array, Tensors
+from ensemble_runtime.models.backends.checks import summarize_error
+from ensemble_runtime.models.backends.trees.features import Feature
+from ensemble_runtime.programs.functions.layout import IndexRanges, MemberLayout
+from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.running.prober import Prober
 

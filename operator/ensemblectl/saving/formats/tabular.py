@@ -8,19 +8,19 @@ from copy import deepcopy
 from functools import partial
 from typing import Any
 
-from ensemble_runtime.backends.base import cast_output
-from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.backends.registry import detect_format, get_backend
-from ensemble_runtime.backends.trees.backend import TabularBackend
-from ensemble_runtime.backends.trees.features import Feature
-from ensemble_runtime.backends.trees.model import Estimator, TabularModel
-from ensemble_runtime.backends.trees.sklearn import describe_estimator
-from ensemble_runtime.compare import tolerances
+from ensemble_runtime.checks import tolerances
 from ensemble_runtime.config import Member, ModelFormat
 from ensemble_runtime.config.model_description import LastOperator
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.functions.layout import Form
-from ensemblectl.authoring.columns import is_category_use
+from ensemble_runtime.models.backends.base import cast_output
+from ensemble_runtime.models.backends.checks import summarize_error
+from ensemble_runtime.models.backends.registry import detect_format, get_backend
+from ensemble_runtime.models.backends.trees.backend import TabularBackend
+from ensemble_runtime.models.backends.trees.features import Feature
+from ensemble_runtime.models.backends.trees.model import Estimator, TabularModel
+from ensemble_runtime.models.backends.trees.sklearn import describe_estimator
+from ensemble_runtime.programs.functions.layout import Form
+from ensemblectl.importing.authoring.columns import is_category_use
 from ensemblectl.saving.formats.acceleration import describe_estimator_engines, describe_tree_engines
 from ensemblectl.saving.formats.stored import StoredMember, Task, UnsuitableError, check_outputs
 from ensemblectl.saving.packing.pickling import pickle_estimator

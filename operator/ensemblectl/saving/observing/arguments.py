@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from ensemble_runtime.functions.layout import Record
-from ensemble_runtime.functions.signatures import follow_annotations
+from ensemble_runtime.programs.functions.layout import Record
+from ensemble_runtime.programs.functions.signatures import follow_annotations
 from ensemblectl.saving.observing.predict.arguments import read_predict
 from ensemblectl.saving.observing.predict.recording import Recording
 from ensemblectl.saving.observing.predict.reference import Reference

@@ -10,9 +10,9 @@ from functools import partial
 from itertools import cycle, islice
 from typing import Any
 
-from ensemble_runtime.compare.requests import ClockUse
-from ensemble_runtime.compare.samples import REPLICA_REQUESTS
-from ensemble_runtime.verification.clock import ClockWatch
+from ensemble_runtime.checks.requests import ClockUse
+from ensemble_runtime.checks.samples import REPLICA_REQUESTS
+from ensemble_runtime.programs.verification.clock import ClockWatch
 from ensemblectl.saving.observing.shifted_clock import copy_with_shifted_clock
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.running.equality import are_same_results, is_same_output, is_same_run, is_same_value

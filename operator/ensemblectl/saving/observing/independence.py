@@ -5,9 +5,9 @@ from __future__ import annotations
 from itertools import islice
 from typing import Any
 
-from ensemble_runtime.functions.layout import Record
-from ensemble_runtime.tables.frame_columns import Column
-from ensemble_runtime.tables.frames import get_null, list_categories
+from ensemble_runtime.data.tables.frame_columns import Column
+from ensemble_runtime.data.tables.frames import get_null, list_categories
+from ensemble_runtime.programs.functions.layout import Record
 from ensemblectl.saving.errors import DependenceError, SaveError
 from ensemblectl.saving.reading.sample import Sample, can_hold_null
 from ensemblectl.saving.running.equality import are_same_results, is_padded, is_same_output, is_same_run, is_same_value

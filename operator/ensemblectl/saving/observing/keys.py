@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ensemble_runtime.config.transforms.base import MAX_JSON_ONLY_KEYS
-from ensemble_runtime.functions.layout import Record
-from ensemblectl.messages import format_names
+from ensemble_runtime.programs.functions.layout import Record
 from ensemblectl.saving.reading.records.value_types import identify_null
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.plain import PlainEnsemble, Run
+from ensemblectl.util.messages import format_names
 
 _PROBED_RUNS = 4
 

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ensemble_runtime.functions.layout import Record
-from ensemble_runtime.functions.structures import to_array
-from ensemble_runtime.tables.frame_columns import Column
-from ensemble_runtime.tables.value_types import Null, resolve_null
-from ensemblectl.messages import format_names
+from ensemble_runtime.data.tables.frame_columns import Column
+from ensemble_runtime.data.tables.value_types import Null, resolve_null
+from ensemble_runtime.programs.functions.layout import Record
+from ensemble_runtime.programs.functions.structures import to_array
 from ensemblectl.saving.reading.records.value_types import identify_null
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.equality import is_same_run
 from ensemblectl.saving.running.plain import PlainEnsemble, Run, is_table
 from ensemblectl.saving.tensors.probes import MAX_PROBED_COLUMNS
+from ensemblectl.util.messages import format_names
 
 
 def choose_nulls(plain: PlainEnsemble, sample: Sample, layout: Record, warnings: list[str]) -> Record:

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ensemble_runtime.compare.requests import ClockUse, RecordCosts
+from ensemble_runtime.checks.requests import ClockUse, RecordCosts
 from ensemble_runtime.config.transforms.functions import GpuNeeds
-from ensemble_runtime.functions.layout import Record
+from ensemble_runtime.programs.functions.layout import Record
 from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import Model

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.functions.layout import Record
+from ensemble_runtime.programs.functions.layout import Record
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.clock import find_clock_use
 from ensemblectl.saving.observing.fallbacks.odd_records import describe_odd_record

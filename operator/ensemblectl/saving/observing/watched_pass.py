@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import cycle, islice
 
-from ensemble_runtime.compare.requests import RecordCosts
+from ensemble_runtime.checks.requests import RecordCosts
 from ensemblectl.saving.errors import MemberEffectError, SaveError
 from ensemblectl.saving.observing.fallbacks.single_rows import compare_with_batches
 from ensemblectl.saving.running.equality import are_same_results, is_same_value

@@ -20,13 +20,13 @@ from typing import Any
 
 import cloudpickle
 
-from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.functions.archive import MODULES_KEY, Header, add_cache
-from ensemble_runtime.functions.layout import MODELS_KEY, Form, Value
-from ensemble_runtime.functions.predict.methods import ROUTED_METHODS, bind_method
-from ensemble_runtime.functions.settings import read_settings
+from ensemble_runtime.config.pins import CLOUDPICKLE
+from ensemble_runtime.models.backends.checks import summarize_error
+from ensemble_runtime.programs.functions.archive import MODULES_KEY, Header, add_cache
+from ensemble_runtime.programs.functions.layout import MODELS_KEY, Form, Value
+from ensemble_runtime.programs.functions.predict.methods import ROUTED_METHODS, bind_method
+from ensemble_runtime.programs.functions.settings import read_settings
 from ensemble_runtime.util.shared_imports import FORK_SAFE_PACKAGES
-from ensemble_runtime.versions.pins import CLOUDPICKLE
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.capture.canonical import CanonicalPickler
 from ensemblectl.saving.packing.capture.findings import get_captures

@@ -17,7 +17,7 @@ from types import CodeType, FunctionType, ModuleType
 import ensemble_operator
 import ensemble_runtime
 import ensemblectl
-from ensemble_runtime.versions.pins import PYTHON, Pins, make_pins
+from ensemble_runtime.config.pins import PYTHON, Pins, make_pins
 from ensemblectl.saving.packing.distributions.installed import limit_pins, read_installation
 
 _OWN_PACKAGES = ("ensemble_operator", "ensemble_runtime", "ensemblectl")

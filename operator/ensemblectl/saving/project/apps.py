@@ -13,8 +13,8 @@ from typing import Any
 from pydantic import ValidationError
 
 from ensemble_runtime.config.transforms.functions import FORM_TYPE, JSON_TYPE, MULTIPART_TYPE, AppOptions
-from ensemble_runtime.functions.apps.interfaces import has_app_arguments
-from ensemble_runtime.functions.project.entry import list_apps
+from ensemble_runtime.programs.functions.apps.interfaces import has_app_arguments
+from ensemble_runtime.programs.functions.project.entry import list_apps
 from ensemblectl.data.files import read_bytes
 from ensemblectl.data.readers.opening import open_content
 from ensemblectl.data.sources import Source

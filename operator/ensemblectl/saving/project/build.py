@@ -9,14 +9,13 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 
-from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.compare import tolerances
+from ensemble_runtime.checks import tolerances
 from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.functions.project.entry import start_project_app
-from ensemble_runtime.functions.project.loading import load_project
-from ensemble_runtime.functions.surroundings import Surroundings
-from ensemblectl.messages import format_names
+from ensemble_runtime.models.backends.checks import summarize_error
+from ensemble_runtime.programs.functions.project.entry import start_project_app
+from ensemble_runtime.programs.functions.project.loading import load_project
+from ensemble_runtime.programs.functions.surroundings import Surroundings
 from ensemblectl.saving.checking.isolation import isolate_checks
 from ensemblectl.saving.errors import DependenceError, ReproductionError, SaveError, UnconvertedError
 from ensemblectl.saving.formats.stored import CAUSE_CHARACTERS
@@ -36,6 +35,7 @@ from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.run import save_arguments
 from ensemblectl.saving.running.plain import PlainEnsemble
+from ensemblectl.util.messages import format_names
 
 _PLANNING_SECONDS = 1.5
 """The time of the records from which calls are planned. They run about six more times."""

@@ -6,7 +6,6 @@ from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 
-from ensemblectl.messages import format_names
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments
 from ensemblectl.saving.observing.predict.reference import Reference, run_watched
@@ -15,6 +14,7 @@ from ensemblectl.saving.packing.capture.findings import collect_captures
 from ensemblectl.saving.packing.capture.outside import record_opened_files
 from ensemblectl.saving.project.messages import Request
 from ensemblectl.saving.running.prober import silence_output
+from ensemblectl.util.messages import format_names
 
 _TRIED_RECORDS = 4
 

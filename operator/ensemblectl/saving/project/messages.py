@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ensemble_runtime.functions.project.index import Entry
+from ensemble_runtime.programs.functions.project.index import Entry
 from ensemblectl.saving.observing.predict.reference import Reference
 from ensemblectl.saving.project.files.access import Accesses
 from ensemblectl.saving.reading.project import UsedPaths

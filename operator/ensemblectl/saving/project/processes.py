@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from ensemble_runtime.errors import EnsembleError
-from ensemblectl.messages import logger, note, show_notes
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.util.messages import logger, note, show_notes
 
 _Result = TypeVar("_Result")
 _ARGUMENT = "argument.pickle"

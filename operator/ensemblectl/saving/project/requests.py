@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.config.transforms.functions import MULTIPART_TYPE, AppOptions
-from ensemble_runtime.functions.project.index import Entry
+from ensemble_runtime.programs.functions.project.index import Entry
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.project.apps import read_bodies
 from ensemblectl.saving.project.messages import NO_MEMBER, Request

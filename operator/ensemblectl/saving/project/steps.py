@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from ensemble_runtime.compare import tolerances
+from ensemble_runtime.checks import tolerances
 from ensemble_runtime.config.transforms.functions import LARGE_FILE_ROLES, PROJECT_ROLE
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.saving.checking.succession import read_spec

@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from ensemble_runtime.functions.project.index import ProjectIndex
-from ensemblectl.messages import format_names
+from ensemble_runtime.programs.functions.project.index import ProjectIndex
 from ensemblectl.saving.packing.distributions.installed import read_installation
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.apps import list_header_variables
@@ -24,6 +23,7 @@ from ensemblectl.saving.project.files.texts import Mentions, read_text
 from ensemblectl.saving.project.messages import Request, Survey
 from ensemblectl.saving.reading.project import UsedPaths
 from ensemblectl.saving.reading.variables import Variables
+from ensemblectl.util.messages import format_names
 
 _WEB_FOLDERS = ("static", "staticfiles", "templates")
 """Frameworks read them by convention, so no code names them, and the sample requests none of their files."""

@@ -11,12 +11,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 
-from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.errors import StartupError
-from ensemble_runtime.functions.event_loop import wait_for_tasks
-from ensemble_runtime.functions.generators import watch_seeds
-from ensemble_runtime.functions.lifetime import Lifetime
-from ensemble_runtime.functions.project.entry import (
+from ensemble_runtime.models.backends.checks import summarize_error
+from ensemble_runtime.programs.functions.event_loop import wait_for_tasks
+from ensemble_runtime.programs.functions.generators import watch_seeds
+from ensemble_runtime.programs.functions.lifetime import Lifetime
+from ensemble_runtime.programs.functions.project.entry import (
     EntryError,
     Guard,
     call_project,
@@ -24,8 +24,8 @@ from ensemble_runtime.functions.project.entry import (
     import_entry,
     start_project_app,
 )
-from ensemble_runtime.functions.project.index import Entry
-from ensemble_runtime.functions.signatures import unwrap_function
+from ensemble_runtime.programs.functions.project.index import Entry
+from ensemble_runtime.programs.functions.signatures import unwrap_function
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
 from ensemblectl.saving.observing.predict.reference import Reference, repeat_records, run_first_pass, run_watched

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.config.transforms.functions import AppOptions
-from ensemble_runtime.functions.project.index import Entry
+from ensemble_runtime.programs.functions.project.index import Entry
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.user_code import is_user_module
 

@@ -11,11 +11,11 @@ import numpy as np
 import pandas
 
 from ensemble_runtime.config import ColumnType, Datatype
-from ensemble_runtime.tables.frame_columns import NUMBERS_SUFFIX, Column
-from ensemble_runtime.tables.json_values import dump_json
-from ensemble_runtime.tables.value_types import Null, ValueType
-from ensemblectl.authoring.column_types import ColumnTypeError, find_type_of_dtype, infer_type_of_values
-from ensemblectl.authoring.columns import TypedColumn, declare_columns
+from ensemble_runtime.data.tables.frame_columns import NUMBERS_SUFFIX, Column
+from ensemble_runtime.data.tables.json_values import dump_json
+from ensemble_runtime.data.tables.value_types import Null, ValueType
+from ensemblectl.data.type_inference import ColumnTypeError, find_type_of_dtype, infer_type_of_values
+from ensemblectl.importing.authoring.columns import TypedColumn, declare_columns
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.records.value_types import describe_values, identify_null, name_time_zone
 

@@ -14,8 +14,8 @@ from torch.utils._pytree import tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ensemble_runtime.config import Precision
-from ensemble_runtime.devices.captured_models import load_script_module
-from ensemble_runtime.devices.torch_placement import GPU_TYPES, Operator, PlacementMode
+from ensemble_runtime.models.devices.captured_models import load_script_module
+from ensemble_runtime.models.devices.torch_placement import GPU_TYPES, Operator, PlacementMode
 
 _MODULE_CONVERSIONS = {"to", "cuda", "cpu", "half", "bfloat16", "float", "__set__"}
 """`Module.to` stores the results of these, so a copy would end up in the user's module."""

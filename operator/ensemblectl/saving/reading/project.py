@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ensemble_runtime.config.transforms.functions import MAX_PATHS, AppOptions
-from ensemble_runtime.functions.layout import ModelIdentity
-from ensemblectl.messages import format_names
+from ensemble_runtime.programs.functions.layout import ModelIdentity
 from ensemblectl.saving.reading.records.plain_results import Result, VaryingKeys
 from ensemblectl.saving.reading.variables import Variables
+from ensemblectl.util.messages import format_names
 
 
 @dataclass(frozen=True)

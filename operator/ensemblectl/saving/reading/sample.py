@@ -14,19 +14,19 @@ from typing import Any
 import numpy as np
 import pandas
 
-from ensemble_runtime.compare.json_leaves import list_json_leaves
+from ensemble_runtime.checks.json_leaves import list_json_leaves
 from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.functions.layout import Form, Leaf, Record
-from ensemble_runtime.functions.result_values import to_tensor
-from ensemble_runtime.functions.structures import find_form, to_array
-from ensemble_runtime.tables.blocks import encode_frame
-from ensemble_runtime.tables.column_values import INTEGER_LIMITS
-from ensemble_runtime.tables.file_values import NAME_SUFFIX, map_paths, spell_name
-from ensemble_runtime.tables.frame_columns import Column, group_by_tensor
-from ensemble_runtime.tables.json_values import dump_json
-from ensemble_runtime.tables.value_types import Null
-from ensemble_runtime.transforms.base import Array
+from ensemble_runtime.data.tables.blocks import encode_frame
+from ensemble_runtime.data.tables.column_values import INTEGER_LIMITS
+from ensemble_runtime.data.tables.file_values import NAME_SUFFIX, map_paths, spell_name
+from ensemble_runtime.data.tables.frame_columns import Column, group_by_tensor
+from ensemble_runtime.data.tables.json_values import dump_json
+from ensemble_runtime.data.tables.value_types import Null
+from ensemble_runtime.programs.functions.layout import Form, Leaf, Record
+from ensemble_runtime.programs.functions.result_values import to_tensor
+from ensemble_runtime.programs.functions.structures import find_form, to_array
+from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.columns import (
     assign_tensors,

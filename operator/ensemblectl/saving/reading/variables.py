@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ensemblectl.messages import format_names
+from ensemblectl.util.messages import format_names
 
 _MAX_LISTED = 20
 

@@ -1,6 +1,6 @@
 """Decides whether two calls of the user's code have returned the same, apart from rounding.
 
-The verdict is that of `compare.batching`, which also guards the batches of a server. This module only converts
+The verdict is that of `checks.batching`, which also guards the batches of a server. This module only converts
 DataFrames, sparse matrices and results into the arrays that it takes.
 """
 
@@ -11,12 +11,12 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.compare import tolerances
-from ensemble_runtime.compare.batching import MAX_NEIGHBOURS, is_same_row
-from ensemble_runtime.compare.outputs import relative_difference
-from ensemble_runtime.functions.layout import Form
-from ensemble_runtime.functions.structures import find_form, to_array
-from ensemble_runtime.transforms.base import Array
+from ensemble_runtime.checks import tolerances
+from ensemble_runtime.checks.batching import MAX_NEIGHBOURS, is_same_row
+from ensemble_runtime.checks.outputs import relative_difference
+from ensemble_runtime.programs.functions.layout import Form
+from ensemble_runtime.programs.functions.structures import find_form, to_array
+from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.reading.records.plain_results import Result, is_json_result
 from ensemblectl.saving.running.plain import Flat, Run
 

@@ -22,11 +22,11 @@ from typing import Any
 import numpy as np
 import pandas
 
-from ensemble_runtime.functions.generators import is_seeded, list_generators
-from ensemble_runtime.verification.clock import use_profile_function
-from ensemblectl.messages import format_names
+from ensemble_runtime.programs.functions.generators import is_seeded, list_generators
+from ensemble_runtime.programs.verification.clock import use_profile_function
 from ensemblectl.saving.running.ledger import RunLedger
 from ensemblectl.saving.running.state_walk import CONTAINERS, StateWalk, is_scalar, list_items
+from ensemblectl.util.messages import format_names
 
 _MAX_HASHED_VALUES = 2**22
 """A larger array or table holds weights or reference data, and only its shape counts."""

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from ensemble_runtime.verification.clock import use_profile_function
+from ensemble_runtime.programs.verification.clock import use_profile_function
 from ensemblectl.saving.packing.capture.audit import (
     is_import_frame,
     is_library_housekeeping,

@@ -11,16 +11,16 @@ from typing import Any
 import numpy as np
 import pandas
 
-from ensemble_runtime.backends.real_rows import stretch_axes
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.config.member import MAX_PADDED_TEXT_BYTES
-from ensemble_runtime.functions.layout import Form, Leaf, Value
-from ensemble_runtime.functions.structures import find_form, list_leaf_paths, to_array
-from ensemble_runtime.tables.column_values import NULL_TEXT
-from ensemble_runtime.tables.frame_columns import Column, group_by_tensor
-from ensemble_runtime.tables.frames import list_categories
-from ensemble_runtime.transforms.base import Array, Tensors
-from ensemblectl.authoring.columns import EXAMPLE_ROWS, TypedColumn, choose_max_bytes
+from ensemble_runtime.data.tables.column_values import NULL_TEXT
+from ensemble_runtime.data.tables.frame_columns import Column, group_by_tensor
+from ensemble_runtime.data.tables.frames import list_categories
+from ensemble_runtime.models.backends.real_rows import stretch_axes
+from ensemble_runtime.programs.functions.layout import Form, Leaf, Value
+from ensemble_runtime.programs.functions.structures import find_form, list_leaf_paths, to_array
+from ensemble_runtime.programs.transforms.base import Array, Tensors
+from ensemblectl.importing.authoring.columns import EXAMPLE_ROWS, TypedColumn, choose_max_bytes
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.formats.tabular import list_category_columns
 from ensemblectl.saving.reading.columns import (

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from ensemble_runtime.tables.frames import find_time_zone
-from ensemblectl.messages import format_names
+from ensemble_runtime.data.tables.frames import find_time_zone
 from ensemblectl.saving.tensors.matrices import describe_entry_limits
 from ensemblectl.saving.tensors.signature import Signature
 from ensemblectl.saving.tensors.unbatched.limits import describe_serialized_limits, list_serialized_tensors
+from ensemblectl.util.messages import format_names
 
 
 def list_limits(signature: Signature, *, has_originals: bool) -> list[str]:

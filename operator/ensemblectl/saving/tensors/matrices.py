@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.backends.trees.booster_steps import MAX_DENSE_FEATURES
 from ensemble_runtime.config.model_description import FeatureUse
-from ensemble_runtime.functions.layout import SPARSE_SUFFIXES, EnsembleLayout, Form, Leaf, Matrix
-from ensemble_runtime.functions.structures import find_form, to_array
+from ensemble_runtime.models.backends.trees.booster_steps import MAX_DENSE_FEATURES
+from ensemble_runtime.programs.functions.layout import SPARSE_SUFFIXES, EnsembleLayout, Form, Leaf, Matrix
+from ensemble_runtime.programs.functions.structures import find_form, to_array
 from ensemblectl.saving.formats.tabular import has_dense_trees, list_features
 from ensemblectl.saving.reading.definition import Definition, Kind, Model
 

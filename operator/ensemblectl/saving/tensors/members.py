@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ensemble_runtime.functions.layout import Value
-from ensemble_runtime.functions.member import concatenate
-from ensemble_runtime.functions.structures import flatten_arguments
-from ensemble_runtime.functions.values import decode_value
-from ensemble_runtime.transforms.base import Array, Tensors
-from ensemble_runtime.transforms.chain import count_rows
+from ensemble_runtime.programs.functions.layout import Value
+from ensemble_runtime.programs.functions.member import concatenate
+from ensemble_runtime.programs.functions.structures import flatten_arguments
+from ensemble_runtime.programs.functions.values import decode_value
+from ensemble_runtime.programs.transforms.base import Array, Tensors
+from ensemble_runtime.programs.transforms.chain import count_rows
 from ensemblectl.saving.reading.definition import Kind, Model
 from ensemblectl.saving.running.equality import is_same_output
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble

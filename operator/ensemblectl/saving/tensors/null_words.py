@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from ensemble_runtime.backends.trees.features import Feature
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.model_description import FeatureUse
-from ensemble_runtime.tables.columns import find_columns
-from ensemble_runtime.tables.frame_columns import Column
-from ensemblectl.authoring.columns import list_literal_values
+from ensemble_runtime.data.tables.columns import find_columns
+from ensemble_runtime.data.tables.frame_columns import Column
+from ensemble_runtime.models.backends.trees.features import Feature
+from ensemblectl.importing.authoring.columns import list_literal_values
 from ensemblectl.saving.formats.tabular import list_features
 from ensemblectl.saving.reading.definition import Kind
 from ensemblectl.saving.reading.sample import to_frame

@@ -12,9 +12,9 @@ import numpy as np
 from ensemble_runtime.config import Datatype, OutputKind, TensorSpec
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.functions.layout import Form, Leaf, Value
-from ensemble_runtime.functions.values import DEFAULT_RESULT
-from ensemble_runtime.transforms.base import Array
+from ensemble_runtime.programs.functions.layout import Form, Leaf, Value
+from ensemble_runtime.programs.functions.values import DEFAULT_RESULT
+from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.columns import find_datatype, merge_shapes
 from ensemblectl.saving.reading.definition import Kind, Model, make_unique

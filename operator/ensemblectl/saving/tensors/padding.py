@@ -7,14 +7,14 @@ from dataclasses import replace
 
 import numpy as np
 
-from ensemble_runtime.compare.outputs import relative_difference
-from ensemble_runtime.compare.tolerances import FP32
+from ensemble_runtime.checks.outputs import relative_difference
+from ensemble_runtime.checks.tolerances import FP32
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.transforms.base import format_member_output
-from ensemble_runtime.functions.layout import FunctionLayout, TokenPadding
-from ensemble_runtime.functions.member import predict_rows
-from ensemble_runtime.functions.padding import can_pad, is_mask, pad_tokens, round_length, trim_tokens
-from ensemble_runtime.transforms.base import Tensors
+from ensemble_runtime.programs.functions.layout import FunctionLayout, TokenPadding
+from ensemble_runtime.programs.functions.member import predict_rows
+from ensemble_runtime.programs.functions.padding import can_pad, is_mask, pad_tokens, round_length, trim_tokens
+from ensemble_runtime.programs.transforms.base import Tensors
 from ensemblectl.saving.running.plain import PlainEnsemble
 from ensemblectl.saving.tensors.signature import Signature
 

@@ -18,12 +18,12 @@ import numpy as np
 from PIL import Image
 
 from ensemble_runtime.config import ColumnType
-from ensemble_runtime.functions.layout import Form, Leaf, Record
-from ensemble_runtime.functions.structures import to_array
-from ensemble_runtime.functions.values import decode_leaf
-from ensemble_runtime.tables.frame_columns import NUMBERS_SUFFIX, Column
-from ensemble_runtime.tables.frames import get_null
-from ensemble_runtime.transforms.base import Array
+from ensemble_runtime.data.tables.frame_columns import NUMBERS_SUFFIX, Column
+from ensemble_runtime.data.tables.frames import get_null
+from ensemble_runtime.programs.functions.layout import Form, Leaf, Record
+from ensemble_runtime.programs.functions.structures import to_array
+from ensemble_runtime.programs.functions.values import decode_leaf
+from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.reading.records.value_types import identify_null
 from ensemblectl.saving.reading.sample import Sample, list_free_texts

@@ -9,14 +9,13 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.backends.trees.backend import format_class
-from ensemble_runtime.combine.outputs import combine_outputs
 from ensemble_runtime.config import Combination, Datatype, OutputKind, Predictions, Rule, TensorSpec
 from ensemble_runtime.config.rules import builtin_rules, rule_traits
-from ensemble_runtime.functions.structures import rebuild, to_array
-from ensemble_runtime.members.postprocess import sigmoid, softmax
-from ensemble_runtime.transforms.base import Array
-from ensemblectl.messages import format_names
+from ensemble_runtime.models.backends.trees.backend import format_class
+from ensemble_runtime.models.combine.outputs import combine_outputs
+from ensemble_runtime.models.members.postprocess import sigmoid, softmax
+from ensemble_runtime.programs.functions.structures import rebuild, to_array
+from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.formats.tabular import is_classifier
 from ensemblectl.saving.reading.definition import Model, is_proxy
@@ -24,6 +23,7 @@ from ensemblectl.saving.reading.sample import encode_texts
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
 from ensemblectl.saving.tensors.outputs import MemberOutputs, are_distributions, declare_outputs
 from ensemblectl.saving.tensors.unbatched.arrangement import arrange_runs
+from ensemblectl.util.messages import format_names
 
 
 @dataclass(frozen=True)

@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 
-from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.functions.layout import EnsembleLayout, FunctionLayout, MemberLayout, Record, Value
-from ensemble_runtime.transforms.base import Tensors, take_row
-from ensemblectl.authoring.typical_values import add_typical_numbers
+from ensemble_runtime.models.backends.checks import summarize_error
+from ensemble_runtime.programs.functions.layout import EnsembleLayout, FunctionLayout, MemberLayout, Record, Value
+from ensemble_runtime.programs.transforms.base import Tensors, take_row
+from ensemblectl.importing.authoring.typical_values import add_typical_numbers
 from ensemblectl.saving.reading.sample import declare_record
 from ensemblectl.saving.running.plain import PlainEnsemble, Run
 from ensemblectl.saving.tensors.arguments import (

@@ -7,7 +7,7 @@ from typing import Any
 
 from ensemble_runtime.config.explanation import find_obstacle
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
-from ensemble_runtime.explanations.background import choose_background_rows, encode_background
+from ensemble_runtime.server.explanations.background import choose_background_rows, encode_background
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.sample import encode_sample, take_sample
 from ensemblectl.saving.tensors.rules import RuleSetup

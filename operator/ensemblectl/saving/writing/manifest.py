@@ -14,11 +14,11 @@ from ensemble_runtime.config.formats import FILE_FORMAT
 from ensemble_runtime.config.rules import TRANSFORM_RULE
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import TransformFile
-from ensemble_runtime.functions.result_values import is_whole_result
-from ensemble_runtime.functions.time_zone import read_time_zone
-from ensemble_runtime.functions.values import has_names
-from ensemble_runtime.storage.cache import fetch
-from ensemblectl.authoring import manifest
+from ensemble_runtime.data.storage.cache import fetch
+from ensemble_runtime.programs.functions.result_values import is_whole_result
+from ensemble_runtime.programs.functions.time_zone import read_time_zone
+from ensemble_runtime.programs.functions.values import has_names
+from ensemblectl.importing.authoring import manifest
 from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.tensors.rules import RuleSetup
 from ensemblectl.saving.tensors.signature import Signature

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ensemble_runtime.functions.archive import write_entries
-from ensemble_runtime.functions.layout import OriginalLayout
+from ensemble_runtime.programs.functions.archive import write_entries
+from ensemble_runtime.programs.functions.layout import OriginalLayout
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.capture.findings import collect_captures, get_captures
 from ensemblectl.saving.packing.pickling import pickle_objects

@@ -9,15 +9,15 @@ from itertools import islice
 import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_runtime.compare.requests import ClockUse, Provenance, RecordCosts, RowBatch, StoredRequest, Tensors
-from ensemble_runtime.compare.samples import SampleBatch, Samples
+from ensemble_runtime.checks.requests import ClockUse, Provenance, RecordCosts, RowBatch, StoredRequest, Tensors
+from ensemble_runtime.checks.samples import SampleBatch, Samples
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.config.verification import list_compactable_outputs
-from ensemble_runtime.functions.member import concatenate
-from ensemble_runtime.transforms.base import slice_rows
-from ensemble_runtime.verification.digests import hash_ensemble, hash_members, hash_rule, hash_transforms
+from ensemble_runtime.programs.functions.member import concatenate
+from ensemble_runtime.programs.transforms.base import slice_rows
+from ensemble_runtime.programs.verification.digests import hash_ensemble, hash_members, hash_rule, hash_transforms
+from ensemblectl.checking.verify.samples import MAX_WHOLE_BYTES, TARGET_BYTES, count_batch_bytes
 from ensemblectl.saving.observing.cases import StoredCases
-from ensemblectl.verify.samples import MAX_WHOLE_BYTES, TARGET_BYTES, count_batch_bytes
 
 _ROWS = 64
 _REQUEST_ROWS = 32

@@ -7,14 +7,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ensemble_runtime.compare.samples import Samples, write_samples
+from ensemble_runtime.checks.samples import Samples, write_samples
 from ensemble_runtime.config import Serving
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, ORIGINALS_ROLE
-from ensemble_runtime.functions.archive import write_archive
-from ensemble_runtime.functions.layout import CLASSES_KEY, EnsembleLayout, Form, Leaf, Structure, Value
-from ensemble_runtime.tables.frames import has_pandas_values
-from ensemblectl.manifest_file import read_manifest
-from ensemblectl.messages import format_names
+from ensemble_runtime.data.tables.frames import has_pandas_values
+from ensemble_runtime.programs.functions.archive import write_archive
+from ensemble_runtime.programs.functions.layout import CLASSES_KEY, EnsembleLayout, Form, Leaf, Structure, Value
 from ensemblectl.saving.formats.domains import add_domain, needs_original
 from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.observing.cases import StoredCases
@@ -29,6 +27,8 @@ from ensemblectl.saving.writing.originals import write_originals
 from ensemblectl.saving.writing.project_files import write_project_files
 from ensemblectl.saving.writing.samples import build_samples
 from ensemblectl.saving.writing.storing import store_member
+from ensemblectl.util.manifests.files import read_manifest
+from ensemblectl.util.messages import format_names
 
 _BODY_MARGIN = 4
 """The limit of a request is at least this multiple of the sample's largest."""

@@ -22,7 +22,7 @@ class FlipOptions(TransformOptions):
     """Predicts an image or a volume and its mirror images, flips the outputs back, and averages them."""
 
     type_name = "Flips"
-    implementation = "ensemble_runtime.transforms.vision.flips:Flips"
+    implementation = "ensemble_runtime.programs.transforms.vision.flips:Flips"
 
     axes: tuple[Annotated[int, Field(ge=-3, le=2)], ...] = Field(
         (-1,),

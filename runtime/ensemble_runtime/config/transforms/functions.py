@@ -67,7 +67,7 @@ class FunctionsOptions(TransformOptions):
     """Runs the file `functions` of `ensemblectl.save`."""
 
     type_name = "Functions"
-    implementation = "ensemble_runtime.functions.loading:load_functions"
+    implementation = "ensemble_runtime.programs.functions.loading:load_functions"
     required_files = (FUNCTIONS_ROLE,)
     optional_files = (*OLD_FUNCTIONS_ROLES, ORIGINALS_ROLE, PROJECT_ROLE, *LARGE_FILE_ROLES)
     runs_code = True

@@ -34,7 +34,7 @@ class LetterboxOptions(TransformOptions):
     """Resizes an image without distortion, centers it between borders, and maps boxes and masks back to its pixels."""
 
     type_name = "Letterbox"
-    implementation = "ensemble_runtime.transforms.vision.letterbox:Letterbox"
+    implementation = "ensemble_runtime.programs.transforms.vision.letterbox:Letterbox"
 
     fill: int = Field(114, ge=0, le=255, description="The gray level of the padding.")
     variable_inputs: dict[TensorName, Canvas] = Field(

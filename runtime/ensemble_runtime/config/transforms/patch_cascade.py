@@ -13,7 +13,7 @@ class PatchCascadeOptions(TransformOptions):
     """Shows each patch to the first member. If it is confident, the other members and the later flips are skipped."""
 
     type_name = "PatchCascade"
-    implementation = "ensemble_runtime.transforms.patch_cascade:PatchCascade"
+    implementation = "ensemble_runtime.programs.transforms.patch_cascade:PatchCascade"
 
     threshold: float = Field(
         gt=0.5,

@@ -23,10 +23,10 @@ from ensemble_runtime.config.transforms.spatial import (
     with_variable_size,
 )
 from ensemble_runtime.config.transforms.spec import TransformSpec
-from ensemble_runtime.vision.image_files import ImageFile, Size
-from ensemble_runtime.vision.image_formats import IMAGE_FORMATS
-from ensemble_runtime.vision.images import ImageLayout, infer_layout
-from ensemble_runtime.vision.photo_geometry import Placement
+from ensemble_runtime.util.images.image_files import ImageFile, Size
+from ensemble_runtime.util.images.image_formats import IMAGE_FORMATS
+from ensemble_runtime.util.images.layouts import ImageLayout, infer_layout
+from ensemble_runtime.util.images.photo_geometry import Placement
 
 PHOTO_INPUT = "image"
 """The name of a request's input, if the members have several."""
@@ -105,7 +105,7 @@ class PhotoOptions(TransformOptions):
     """Accepts image files and RGB pixels of any size, and returns boxes and masks in the photo's pixels."""
 
     type_name = "Photo"
-    implementation = "ensemble_runtime.transforms.vision.photo:Photo"
+    implementation = "ensemble_runtime.programs.transforms.vision.photo:Photo"
 
     resize: tuple[Resize, ...] = Field((), max_length=64, description="The resizing for inputs of a fixed size.")
     longest_side: _Side | None = Field(

@@ -13,7 +13,7 @@ class PythonOptions(TransformOptions):
     """Runs a subclass of `Transform` from the file `code`: Python source, or a zip archive with ``model.py``."""
 
     type_name = "Python"
-    implementation = "ensemble_runtime.transforms.python:load_user_transform"
+    implementation = "ensemble_runtime.programs.transforms.python:load_user_transform"
     required_files = ("code",)
     runs_code = True
 

@@ -13,6 +13,7 @@ from ensemble_runtime.config.combination import Combination, FieldError
 from ensemble_runtime.config.formats import FILE_FORMAT
 from ensemble_runtime.config.member import Member, ModelSource, Pin, TensorSpec
 from ensemble_runtime.config.outputs import combined_spec
+from ensemble_runtime.config.pins import MAX_PINS
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.serving import Serving
 from ensemble_runtime.config.stacking import is_stacked, request_inputs
@@ -21,7 +22,6 @@ from ensemble_runtime.config.transforms.functions import AppOptions, FunctionsOp
 from ensemble_runtime.config.transforms.padding import check_padding
 from ensemble_runtime.config.transforms.registry import load_options_class
 from ensemble_runtime.util.registry import PluginError
-from ensemble_runtime.versions.pins import MAX_PINS
 
 MAX_TRANSFORMS = 8
 MAX_FILES = 132

@@ -42,7 +42,7 @@ class WindowOptions(TransformOptions):
     """Tiles an image or a volume of any size, blends the windows' masks, and merges their boxes."""
 
     type_name = "SlidingWindows"
-    implementation = "ensemble_runtime.transforms.vision.windows:SlidingWindows"
+    implementation = "ensemble_runtime.programs.transforms.vision.windows:SlidingWindows"
 
     size: tuple[Annotated[int, Field(ge=1, le=8192)], ...] | None = Field(
         None, min_length=2, max_length=3, description="The spatial shape of a window. Default: that of the input."

@@ -11,14 +11,14 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.backends.base import Array, Model, ModelBackend
-from ensemble_runtime.backends.trees.features import Feature
-from ensemble_runtime.backends.trees.model import Estimator, Forest, TabularModel, Transform, identity
 from ensemble_runtime.config import Datatype, Device, Member, TensorSpec
 from ensemble_runtime.config.model_description import LastOperator, Signature, TensorSignature
-from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.autogluon.files import has_magic, read_content, read_header
+from ensemble_runtime.models.backends.base import Array, Model, ModelBackend
+from ensemble_runtime.models.backends.trees.features import Feature
+from ensemble_runtime.models.backends.trees.model import Estimator, Forest, TabularModel, Transform, identity
+from ensemble_runtime.models.devices.binding import thread_count
 
 _MIN_PROBABILITY = 1e-7
 """AutoGluon raises smaller probabilities to this value if the predictor's metric takes their logarithm."""

@@ -10,14 +10,14 @@ from typing import Any
 import numpy as np
 import pandas
 
-from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.model_description import SampleColumn
+from ensemble_runtime.data.tables.columns import match_columns
+from ensemble_runtime.data.tables.parsing import NULL_WORDS
 from ensemble_runtime.errors import DataError, ModelInvalidError
-from ensemble_runtime.tables.columns import match_columns
-from ensemble_runtime.tables.parsing import NULL_WORDS
+from ensemble_runtime.models.backends.base import Array
 
 _CATEGORY_BYTES = 256
 _HEADROOM = 2

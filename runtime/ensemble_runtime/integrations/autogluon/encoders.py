@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from scipy.special import ndtri
 
-from ensemble_runtime.backends.base import Array
+from ensemble_runtime.models.backends.base import Array
 
 _QUANTILE_BOUND = 1e-7
 """scikit-learn's `QuantileTransformer` treats values this close to the first or last quantile as equal to it."""

@@ -18,15 +18,15 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import ColumnType, TensorSpec
+from ensemble_runtime.data.tables.frame_columns import InputColumn
 from ensemble_runtime.integrations.autogluon.columns import (
     find_known_values,
     find_training_dtypes,
     find_true_values,
 )
 from ensemble_runtime.integrations.autogluon.features import FeatureGenerator, is_categorical
-from ensemble_runtime.tables.frame_columns import InputColumn
+from ensemble_runtime.models.backends.base import Array
 
 MAX_ROWS = 256
 """Larger batches go to the generator, whose cost hardly depends on their size."""

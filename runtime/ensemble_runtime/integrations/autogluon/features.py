@@ -11,11 +11,11 @@ from typing import Any
 import numpy as np
 import pandas
 
-from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import ColumnType, TensorSpec
+from ensemble_runtime.data.tables.frame_columns import InputColumn, flatten_inputs, list_columns
+from ensemble_runtime.data.tables.frames import map_row_groups, to_pandas
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.tables.frame_columns import InputColumn, flatten_inputs, list_columns
-from ensemble_runtime.tables.frames import map_row_groups, to_pandas
+from ensemble_runtime.models.backends.base import Array
 
 Dtypes = Mapping[str, Any]
 """The pandas dtype of each feature, in the order of the matrix."""

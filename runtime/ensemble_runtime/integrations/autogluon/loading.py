@@ -7,10 +7,10 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+from ensemble_runtime.config.pins import IMAGE_REMEDY, PYTHON, to_versions
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.autogluon.versions import AUTOGLUON, read_versions
 from ensemble_runtime.util.installation import is_image, suggest_packages
-from ensemble_runtime.versions.pins import IMAGE_REMEDY, PYTHON, to_versions
 
 
 def get_python_version() -> str:

@@ -13,7 +13,7 @@ FOLD_FORMAT = FormatInfo(
     extra="autogluon",
     preload=(
         *("ensemble_runtime.integrations.autogluon.encoders", "ensemble_runtime.integrations.autogluon.predictors"),
-        *("lightgbm", "xgboost", "catboost", "sklearn.tree", "ensemble_runtime.backends.onnx.model", "onnx"),
+        *("lightgbm", "xgboost", "catboost", "sklearn.tree", "ensemble_runtime.models.backends.onnx.model", "onnx"),
     ),
     may_contain_pickle=True,
     is_tabular=True,

@@ -14,9 +14,10 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.trees import lightgbm, sklearn, xgboost
-from ensemble_runtime.backends.trees.model import (
+from ensemble_runtime.integrations.autogluon.features import to_frame
+from ensemble_runtime.models.backends.base import Array
+from ensemble_runtime.models.backends.trees import lightgbm, sklearn, xgboost
+from ensemble_runtime.models.backends.trees.model import (
     MAX_NODES,
     Average,
     Estimator,
@@ -26,9 +27,8 @@ from ensemble_runtime.backends.trees.model import (
     sigmoid,
     softmax,
 )
-from ensemble_runtime.engines.trees.compiler import has_numba
-from ensemble_runtime.engines.trees.nodes import LARGE_FOREST_NODES
-from ensemble_runtime.integrations.autogluon.features import to_frame
+from ensemble_runtime.models.engines.trees.compiler import has_numba
+from ensemble_runtime.models.engines.trees.nodes import LARGE_FOREST_NODES
 
 Fields = Mapping[str, Any]
 

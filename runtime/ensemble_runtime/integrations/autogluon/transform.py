@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.autogluon.fast_features import FastFeatures
 from ensemble_runtime.integrations.autogluon.features import FeatureGenerator
 from ensemble_runtime.integrations.autogluon.files import read_content
 from ensemble_runtime.integrations.autogluon.options import AutoGluonOptions
-from ensemble_runtime.transforms.base import BatchTransform, InvalidItemError, Tensors, TransformContext
+from ensemble_runtime.models.backends.checks import summarize_error
+from ensemble_runtime.programs.transforms.base import BatchTransform, InvalidItemError, Tensors, TransformContext
 
 logger = logging.getLogger(__name__)
 

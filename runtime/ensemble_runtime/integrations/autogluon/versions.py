@@ -6,9 +6,7 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
-from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.versions.files import read_file_versions
-from ensemble_runtime.versions.pins import (
+from ensemble_runtime.config.pins import (
     PYTHON,
     SCIKIT_LEARN,
     Pins,
@@ -17,6 +15,8 @@ from ensemble_runtime.versions.pins import (
     parse_release,
     to_versions,
 )
+from ensemble_runtime.data.versions.files import read_file_versions
+from ensemble_runtime.errors import ModelInvalidError
 
 AUTOGLUON = "autogluon-tabular"
 

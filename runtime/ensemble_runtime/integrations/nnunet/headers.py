@@ -16,7 +16,7 @@ import tifffile
 from PIL import Image
 
 from ensemble_runtime.integrations.nnunet.formats import find_metaimage_voxels
-from ensemble_runtime.transforms.base import Array
+from ensemble_runtime.programs.transforms.base import Array
 
 _SLICE_SPACING = 999
 """nnU-Net treats a 2-D image as one slice that is this many times as thick as a pixel is wide."""

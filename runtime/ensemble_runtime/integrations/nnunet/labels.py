@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from nnunetv2.utilities.label_handling.label_handling import LabelManager
 
-from ensemble_runtime.transforms.base import Array
+from ensemble_runtime.programs.transforms.base import Array
 
 _CHUNK_VALUES = 2**20
 

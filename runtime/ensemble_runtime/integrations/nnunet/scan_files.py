@@ -26,8 +26,8 @@ from ensemble_runtime.integrations.nnunet.nifti import (
 )
 from ensemble_runtime.integrations.nnunet.options import NnUNetOptions
 from ensemble_runtime.integrations.nnunet.schema import MASK
-from ensemble_runtime.transforms.base import Array, InvalidItemError, Tensors
-from ensemble_runtime.transforms.item_warnings import warn_about_item
+from ensemble_runtime.programs.transforms.base import Array, InvalidItemError, Tensors
+from ensemble_runtime.programs.transforms.item_warnings import warn_about_item
 
 Properties = dict[str, Any]
 """nnU-Net's record of a scan: its geometry, and how it was cropped and resampled."""

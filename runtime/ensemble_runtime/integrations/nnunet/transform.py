@@ -20,7 +20,6 @@ from nnunetv2.preprocessing.resampling.default_resampling import compute_new_sha
 from nnunetv2.utilities.plans_handling.plans_handler import PlansManager
 from scipy.special import entr
 
-from ensemble_runtime.devices.resources import trim_heap
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.nnunet.formats import NIFTI_ENDINGS
 from ensemble_runtime.integrations.nnunet.labels import ChunkedLabelManager
@@ -29,7 +28,8 @@ from ensemble_runtime.integrations.nnunet.nifti import format_size
 from ensemble_runtime.integrations.nnunet.options import PLANS, NnUNetOptions
 from ensemble_runtime.integrations.nnunet.scan_files import NOT_FINITE, Properties, ScanFiles
 from ensemble_runtime.integrations.nnunet.schema import MASK, PROBABILITIES, UNCERTAINTY, read_model
-from ensemble_runtime.transforms.base import (
+from ensemble_runtime.models.devices.resources import trim_heap
+from ensemble_runtime.programs.transforms.base import (
     Array,
     InvalidItemError,
     ItemTooLargeError,

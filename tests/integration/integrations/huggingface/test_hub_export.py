@@ -13,12 +13,12 @@ import torch
 
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
-from ensemblectl.describe.models import describe
+from ensemblectl.importing.describe.models import describe
 from support.language_models import SPECIAL, write_tokenizer
 
 pytest.importorskip("onnxscript")
 transformers = pytest.importorskip("transformers")
-hub_export = pytest.importorskip("ensemblectl.export.models")
+hub_export = pytest.importorskip("ensemblectl.importing.export.models")
 
 WORDS = ["good", "bad", "film", "a"]
 

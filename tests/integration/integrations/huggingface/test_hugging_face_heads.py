@@ -12,7 +12,7 @@ import torch
 import transformers
 
 from ensemble_runtime.errors import EnsembleError
-from ensemblectl.export.job import ExportJob
+from ensemblectl.importing.export.job import ExportJob
 from support.detections import assert_same_boxes, fuse_with_reference
 
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "a", "film", "of", "one", "another", "and", "query", ":"]

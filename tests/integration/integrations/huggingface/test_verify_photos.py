@@ -24,9 +24,9 @@ from scipy.special import softmax
 from typer.testing import CliRunner
 
 from ensemble_runtime.errors import ModelInvalidError, UnverifiedError, VerificationError
+from ensemblectl.checking.verify import members
+from ensemblectl.checking.verify.references.check import check_members
 from ensemblectl.cli.main import app
-from ensemblectl.verify import members
-from ensemblectl.verify.references.check import check_members
 from support.fixed_profiles import pin_plan
 from support.main_job import serve
 

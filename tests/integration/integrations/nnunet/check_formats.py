@@ -16,8 +16,8 @@ from nnunetv2.utilities.plans_handling.plans_handler import PlansManager
 
 from ensemble_runtime.integrations.nnunet.headers import read_header
 from ensemble_runtime.integrations.nnunet.masks import decode_mask_file
-from ensemble_runtime.transforms.base import InvalidItemError, ItemTooLargeError
-from ensemble_runtime.transforms.item_warnings import attribute_warnings
+from ensemble_runtime.programs.transforms.base import InvalidItemError, ItemTooLargeError
+from ensemble_runtime.programs.transforms.item_warnings import attribute_warnings
 from support.nnunet.chains import compute_logits, load_scan_chain, read_item, segment
 from support.nnunet.untrained import Untrained, describe_dataset, describe_plans
 from support.nnunet.volumes import draw_scan

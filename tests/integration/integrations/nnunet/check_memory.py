@@ -9,7 +9,12 @@ import numpy as np
 import pytest
 import SimpleITK
 
-from ensemble_runtime.devices.resources import read_process_memory, reset_peak_memory, retain_freed_memory, trim_heap
+from ensemble_runtime.models.devices.resources import (
+    read_process_memory,
+    reset_peak_memory,
+    retain_freed_memory,
+    trim_heap,
+)
 from support.nnunet.chains import load_scan_chain, read_item, segment
 from support.nnunet.untrained import Untrained
 from support.nnunet.volumes import draw_scan

@@ -17,7 +17,7 @@ from ensemble_operator.manifests.resources import compute_resources
 from ensemble_operator.manifests.transforms import get_transform_key
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import build_table
-from ensemblectl.local.planning import PlanningInput, find_best_plans, prepare_planning
+from ensemblectl.running.local.planning import PlanningInput, find_best_plans, prepare_planning
 from support.nnunet.commands import import_folder, post_scan, run_checks, run_ensemblectl, serve
 from support.nnunet.memory import sample_memory
 from support.nnunet.untrained import Untrained, create_result_folder

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemblectl.choices import Normalization
-from ensemblectl.init.generate import ImageOptions
+from ensemblectl.importing.init.generate import ImageOptions
+from ensemblectl.util.choices import Normalization
 from support.yolo.local import generate_spec, load_ensemble
 from support.yolo.red_box import SCORE, draw_red_box, save_detector
 

@@ -15,10 +15,10 @@ from PIL import Image
 
 from ensemble_runtime.config import Member, ModelSource
 from ensemble_runtime.errors import VerificationError
-from ensemblectl.init.generate import ImageOptions
-from ensemblectl.verify.commands import PhotoFiles
-from ensemblectl.verify.references.libraries.base import ReferenceFailedError
-from ensemblectl.verify.references.photos import open_photo_reference
+from ensemblectl.checking.verify.commands import PhotoFiles
+from ensemblectl.checking.verify.references.libraries.base import ReferenceFailedError
+from ensemblectl.checking.verify.references.photos import open_photo_reference
+from ensemblectl.importing.init.generate import ImageOptions
 from support.fixed_profiles import pin_plan
 from support.yolo.local import generate_spec
 from support.yolo.models import provide_exports, provide_folds, provide_python
@@ -74,7 +74,7 @@ def test_damaged_members_and_exports_differ_from_the_checkpoint(tmp_path: Path) 
 
 def test_checkpoint_is_offered_only_with_the_opt_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     subjects = []
-    monkeypatch.setattr("ensemblectl.verify.references.photos.load_hooks", lambda _: [subjects.append])
+    monkeypatch.setattr("ensemblectl.checking.verify.references.photos.load_hooks", lambda _: [subjects.append])
     (tmp_path / "best.pt").write_text("weights")
     for allow_pickle in (False, True):
         open_detector(tmp_path, allow_pickle=allow_pickle)

@@ -16,11 +16,11 @@ if not is_blas_limited:
 if "ENSEMBLES_TEST_HIDE_CPU_FLAGS" in os.environ:
     cpu_features.read_cpu_flags = frozenset
 
-from ensemble_runtime.engines import autotune  # noqa: E402
+from ensemble_runtime.models.engines import autotune  # noqa: E402
 
 autotune.time_calls = lambda *_: [2.0, 1.0]  # before other modules import it by name
 
-from ensemblectl.tuning import trials  # noqa: E402
+from ensemblectl.checking.tuning import trials  # noqa: E402
 
 FP32_SECONDS_PER_ROW = 1e-3
 SPEEDUPS = {"BF16": 1.5, "INT8": 3.0}

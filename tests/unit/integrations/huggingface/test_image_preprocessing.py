@@ -18,9 +18,9 @@ import pytest
 from PIL import Image
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemblectl.describe.metadata import MetadataSources, ModelMetadata
-from ensemblectl.init.evidence import InspectedModel
-from ensemblectl.init.preprocessing.images import infer_image_signature
+from ensemblectl.importing.describe.metadata import MetadataSources, ModelMetadata
+from ensemblectl.importing.init.evidence import InspectedModel
+from ensemblectl.importing.init.preprocessing.images import infer_image_signature
 from ensemblectl.integrations.huggingface.metadata import read_metadata
 from support.vision import SCORES, build_chain, declare_image
 

@@ -10,8 +10,8 @@ import pytest
 
 from ensemble_runtime.config import Datatype, ModelFormat
 from ensemble_runtime.config.model_description import Sample, Signature, TensorSignature
-from ensemblectl.describe.metadata import ModelMetadata, read_metadata, with_audio_length
-from ensemblectl.describe.sibling_files import SiblingFiles
+from ensemblectl.importing.describe.metadata import ModelMetadata, read_metadata, with_audio_length
+from ensemblectl.importing.describe.sibling_files import SiblingFiles
 
 NORMAL = {"image_mean": [0.5, 0.5, 0.5], "image_std": [0.5, 0.5, 0.5]}
 

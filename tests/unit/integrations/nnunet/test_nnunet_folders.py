@@ -14,11 +14,11 @@ from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.manifests.pod import PRE_STOP_SECONDS, add_serving_settings
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.integrations.nnunet.schema import MODEL_FILE, NnUNetModel, read_model
-from ensemblectl.init.evidence import Hints
-from ensemblectl.init.generate import generate_manifest
-from ensemblectl.init.importers import registry
+from ensemblectl.importing.init.evidence import Hints
+from ensemblectl.importing.init.generate import generate_manifest
+from ensemblectl.importing.init.importers import registry
 from ensemblectl.integrations.nnunet import importer as nnunet
-from ensemblectl.manifest_editor import set_transform
+from ensemblectl.util.manifests.editor import set_transform
 
 RESAMPLER = "resample_data_or_seg_to_shape"
 FULLRES = {

@@ -18,10 +18,10 @@ from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile, TransformFacts
 from ensemble_operator.profiles.table import build_table
 from ensemble_runtime.integrations.nnunet.schema import MODEL_FILE, NnUNetModel
-from ensemblectl.init.decisions import Decisions
-from ensemblectl.init.evidence import NO_HINTS
-from ensemblectl.init.importers.base import ImportRequest
-from ensemblectl.init.manifest import render_spec
+from ensemblectl.importing.init.decisions import Decisions
+from ensemblectl.importing.init.evidence import NO_HINTS
+from ensemblectl.importing.init.importers.base import ImportRequest
+from ensemblectl.importing.init.manifest import render_spec
 from ensemblectl.integrations.nnunet import importer
 from support.nnunet.untrained import Untrained, describe_dataset, describe_plans
 from support.sample_plans import cpu

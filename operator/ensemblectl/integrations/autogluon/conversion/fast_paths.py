@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.backends.base import Array
 from ensemble_runtime.integrations.autogluon.encoders import CategoricalColumns, NumericColumns
 from ensemble_runtime.integrations.autogluon.features import Dtypes, is_categorical, to_frame, to_matrix
+from ensemble_runtime.models.backends.base import Array
 
 _PROBE_ROWS = 512
 """Categories that are tabulated in one call. With n-grams, a row may have 10,000 features."""

@@ -10,16 +10,16 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.compare.outputs import measure_error
-from ensemble_runtime.compare.tolerances import CONVERTED_TABULAR
+from ensemble_runtime.checks.outputs import measure_error
+from ensemble_runtime.checks.tolerances import CONVERTED_TABULAR
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.autogluon.backend import load_fold
 from ensemble_runtime.integrations.autogluon.features import Dtypes, to_frame
 from ensemble_runtime.integrations.autogluon.files import Header, write_file
 from ensemble_runtime.integrations.autogluon.loading import get_python_version
 from ensemble_runtime.integrations.autogluon.predictors import is_calibrated
+from ensemble_runtime.models.backends.base import Array
+from ensemble_runtime.models.backends.checks import summarize_error
 from ensemblectl.integrations.autogluon.conversion.fast_paths import (
     UnsupportedModelError,
     describe_encoder,

@@ -12,8 +12,6 @@ from typing import Any
 import numpy as np
 import pandas
 
-from ensemble_runtime.backends.base import Array
-from ensemble_runtime.backends.checks import classify_errors, random_rows
 from ensemble_runtime.config import MAX_MEMBERS, TensorSpec
 from ensemble_runtime.config.model_description import SampleColumn
 from ensemble_runtime.errors import DataError, EnsembleError, ManifestError, ModelInvalidError
@@ -32,6 +30,8 @@ from ensemble_runtime.integrations.autogluon.features import (
 )
 from ensemble_runtime.integrations.autogluon.files import write_file
 from ensemble_runtime.integrations.autogluon.loading import load_predictor
+from ensemble_runtime.models.backends.base import Array
+from ensemble_runtime.models.backends.checks import classify_errors, random_rows
 from ensemblectl.integrations.autogluon.commands import ImportedPredictor, PredictorImportRequest
 from ensemblectl.integrations.autogluon.conversion.folds import (
     Rows,

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from ensemblectl.data.item_rows import describe_chain
-from ensemblectl.manifest_file import read_manifest
 from ensemblectl.saving.checking.dependencies.trial import TrialRequest, run_trial
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.writing.folder import MANIFEST, SAMPLES
+from ensemblectl.util.manifests.files import read_manifest
 
 _HASH_SEEDS = range(1, 7)
 """Two strings have the same order under all of them once in 32 saves, and three strings almost never."""

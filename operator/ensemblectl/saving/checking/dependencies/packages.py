@@ -5,12 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from ensemble_runtime.config.pins import CLOUDPICKLE, to_versions
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE
-from ensemble_runtime.versions.pins import CLOUDPICKLE, to_versions
 from ensemblectl.data.item_rows import describe_chain
-from ensemblectl.local.training.wheels import PACKAGES
-from ensemblectl.manifest_file import read_manifest
-from ensemblectl.messages import format_names
+from ensemblectl.running.local.training.wheels import PACKAGES
 from ensemblectl.saving.checking.dependencies.search import PackageSearch
 from ensemblectl.saving.checking.dependencies.trial import Outcome, TrialRequest, run_trial
 from ensemblectl.saving.packing.capture.findings import Captures
@@ -22,6 +20,8 @@ from ensemblectl.saving.packing.distributions.installed import (
 )
 from ensemblectl.saving.packing.distributions.wheels import write_wheel
 from ensemblectl.saving.writing.folder import MANIFEST, SAMPLES
+from ensemblectl.util.manifests.files import read_manifest
+from ensemblectl.util.messages import format_names
 
 _CAUSE_CHARACTERS = 200
 

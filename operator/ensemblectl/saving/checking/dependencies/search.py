@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ensemble_runtime.versions.pins import normalize_name
+from ensemble_runtime.config.pins import normalize_name
 from ensemblectl.saving.checking.dependencies.trial import Outcome
 from ensemblectl.saving.packing.distributions.installed import Installation
 

@@ -19,17 +19,17 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from ensemble_runtime.commands.item_split import ChainRequest
-from ensemble_runtime.compare import tolerances
-from ensemble_runtime.compare.outputs import relative_difference
-from ensemble_runtime.compare.samples import Samples, read_samples
+from ensemble_runtime.checks import tolerances
+from ensemble_runtime.checks.outputs import relative_difference
+from ensemble_runtime.checks.samples import Samples, read_samples
+from ensemble_runtime.commands.messages.split import ChainRequest
 from ensemble_runtime.config import Member
+from ensemble_runtime.config.pins import normalize_name
 from ensemble_runtime.config.transforms.spec import has_side_effects
-from ensemble_runtime.functions.project.scratch import is_in_scratch
-from ensemble_runtime.storage.cache import fetch
-from ensemble_runtime.transforms.registry import fetch_transform_files, load_chain
-from ensemble_runtime.verification.transforms import TransformCheck
-from ensemble_runtime.versions.pins import normalize_name
+from ensemble_runtime.data.storage.cache import fetch
+from ensemble_runtime.programs.functions.project.scratch import is_in_scratch
+from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
+from ensemble_runtime.programs.verification.transforms import TransformCheck
 from ensemblectl.saving.checking.isolation import prepare_python
 from ensemblectl.saving.packing.capture.outside import OpenedFiles, record_opened_files
 
@@ -150,8 +150,8 @@ class _Trial:
 
     def _check_member(self, member: Member) -> None:
         # Most trials run no member, and these imports are slow.
-        from ensemble_runtime.engines.tuning_cache import TuningCache
-        from ensemble_runtime.members.loader import load_cpu_reference
+        from ensemble_runtime.models.engines.tuning_cache import TuningCache
+        from ensemble_runtime.models.members.loader import load_cpu_reference
 
         ensemble = self._ensemble
         files = (fetch(member.model, self._folder).path, None)

@@ -11,13 +11,13 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any
 
-from ensemble_runtime.functions.layout import Record
-from ensemble_runtime.tables.frames import get_null
-from ensemblectl.messages import format_names
+from ensemble_runtime.data.tables.frames import get_null
+from ensemble_runtime.programs.functions.layout import Record
 from ensemblectl.saving.reading.sample import Sample, can_hold_null, list_free_texts
 from ensemblectl.saving.running.equality import are_same_results, is_padded, is_same_value
 from ensemblectl.saving.running.plain import PlainEnsemble, Run
 from ensemblectl.saving.tensors.probes import MAX_PROBED_COLUMNS
+from ensemblectl.util.messages import format_names
 
 _NEIGHBOURS = 16
 NEW_TEXT = "unseen"

@@ -7,8 +7,8 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from ensemble_runtime.functions.adapters import forward_record, preprocess_forwarded, zip_columns
-from ensemble_runtime.functions.layout import Record
+from ensemble_runtime.programs.functions.adapters import forward_record, preprocess_forwarded, zip_columns
+from ensemble_runtime.programs.functions.layout import Record
 from ensemblectl.saving.errors import (
     DependenceError,
     LastFunctionError,

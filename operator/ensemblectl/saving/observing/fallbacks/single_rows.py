@@ -13,10 +13,10 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.compare.results import PairedValues
-from ensemble_runtime.compare.tolerances import FP32
-from ensemble_runtime.functions.layout import Record
-from ensemble_runtime.tables.frames import get_null
+from ensemble_runtime.checks.results import PairedValues
+from ensemble_runtime.checks.tolerances import FP32
+from ensemble_runtime.data.tables.frames import get_null
+from ensemble_runtime.programs.functions.layout import Record
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.independence import describe_dependence
 from ensemblectl.saving.observing.reference.whole_data import describe_index

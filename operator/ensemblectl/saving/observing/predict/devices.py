@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING
 
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.transforms.functions import GpuNeeds
-from ensemble_runtime.functions.layout import GpuLayout
-from ensemblectl.messages import format_names
+from ensemble_runtime.programs.functions.layout import GpuLayout
 from ensemblectl.saving.observing.observation import Observation
 from ensemblectl.saving.observing.predict.results import compute_results, name_program
 from ensemblectl.saving.progress import Progress
@@ -24,6 +23,7 @@ from ensemblectl.saving.reading.definition import Definition, Model
 from ensemblectl.saving.reading.gpu_state import list_other_gpu_libraries, read_tf32_flags
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.plain import PlainEnsemble
+from ensemblectl.util.messages import format_names
 
 if TYPE_CHECKING:
     from ensemblectl.saving.observing.predict.gpu_use import GpuUse

@@ -22,8 +22,8 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ensemble_runtime.config import Precision
-from ensemble_runtime.functions.predict.methods import ROUTED_METHODS, Method, route_method
-from ensemble_runtime.functions.predict.reachable import Reachable
+from ensemble_runtime.programs.functions.predict.methods import ROUTED_METHODS, Method, route_method
+from ensemble_runtime.programs.functions.predict.reachable import Reachable
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.observation import SampleBudget
 from ensemblectl.saving.reading.cpu_calls import PRECISIONS, skip_compilation

@@ -7,9 +7,9 @@ from dataclasses import replace
 from functools import reduce
 from typing import Any
 
-from ensemble_runtime.compare.tolerances import FP32
-from ensemble_runtime.functions.layout import Record
-from ensemble_runtime.tables.frames import get_null
+from ensemble_runtime.checks.tolerances import FP32
+from ensemble_runtime.data.tables.frames import get_null
+from ensemble_runtime.programs.functions.layout import Record
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.fallbacks.odd_records import NEW_TEXT, respell_date
 from ensemblectl.saving.observing.independence import describe_dependence

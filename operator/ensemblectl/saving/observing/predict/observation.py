@@ -10,11 +10,10 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.compare import tolerances
-from ensemble_runtime.compare.requests import StoredRequest
-from ensemble_runtime.functions.predict.methods import CALL
-from ensemblectl.messages import format_names
+from ensemble_runtime.checks import tolerances
+from ensemble_runtime.checks.requests import StoredRequest
+from ensemble_runtime.models.backends.checks import summarize_error
+from ensemble_runtime.programs.functions.predict.methods import CALL
 from ensemblectl.saving.errors import DependenceError, SaveError, UnconvertedError
 from ensemblectl.saving.observing.cases import StoredCases, limit_cases
 from ensemblectl.saving.observing.clock import find_clock_use
@@ -42,6 +41,7 @@ from ensemblectl.saving.tensors.null_words import add_literal_values
 from ensemblectl.saving.tensors.padding import add_paddings
 from ensemblectl.saving.tensors.probes import run_probes
 from ensemblectl.saving.tensors.signature import Signature, derive_signature
+from ensemblectl.util.messages import format_names
 
 if TYPE_CHECKING:
     from ensemblectl.saving.observing.predict.gpu_use import GpuUse

@@ -13,11 +13,11 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config.base import MAX_MEMBERS
-from ensemble_runtime.functions.layout import PlannedCall
-from ensemble_runtime.functions.predict.arguments import bind_arguments
-from ensemble_runtime.functions.predict.methods import CALL
-from ensemble_runtime.functions.predict.whole import stand_for_workers
-from ensemble_runtime.functions.structures import find_form, flatten_arguments
+from ensemble_runtime.programs.functions.layout import PlannedCall
+from ensemble_runtime.programs.functions.predict.arguments import bind_arguments
+from ensemble_runtime.programs.functions.predict.methods import CALL
+from ensemble_runtime.programs.functions.predict.whole import stand_for_workers
+from ensemble_runtime.programs.functions.structures import find_form, flatten_arguments
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.predict.tracing import TracedCall
 from ensemblectl.saving.reading.definition import Definition, Kind, Model, make_unique, read_models, to_object_name

@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from ensemble_runtime.compare.requests import RecordCosts
+from ensemble_runtime.checks.requests import RecordCosts
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.observation import SampleBudget, Workspace
 from ensemblectl.saving.observing.predict import devices

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import cycle, islice
 from typing import Any
 
-from ensemble_runtime.compare import tolerances
+from ensemble_runtime.checks import tolerances
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.observation import SampleBudget
 from ensemblectl.saving.observing.predict import devices, varying

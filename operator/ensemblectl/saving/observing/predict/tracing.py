@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from ensemble_runtime.devices.placement import ON_CPU, Placement, apply_placement, load_pickle
-from ensemble_runtime.functions.archive import MODULES_KEY
-from ensemble_runtime.functions.layout import MODELS_KEY
-from ensemble_runtime.functions.predict.arguments import needs_gradients
-from ensemble_runtime.functions.predict.methods import CALL, ROUTED_METHODS, Method, route_method
-from ensemble_runtime.functions.predict.state import ModelState
-from ensemble_runtime.functions.structures import flatten_arguments, flatten_output, to_array
+from ensemble_runtime.models.devices.placement import ON_CPU, Placement, apply_placement, load_pickle
+from ensemble_runtime.programs.functions.archive import MODULES_KEY
+from ensemble_runtime.programs.functions.layout import MODELS_KEY
+from ensemble_runtime.programs.functions.predict.arguments import needs_gradients
+from ensemble_runtime.programs.functions.predict.methods import CALL, ROUTED_METHODS, Method, route_method
+from ensemble_runtime.programs.functions.predict.state import ModelState
+from ensemble_runtime.programs.functions.structures import flatten_arguments, flatten_output, to_array
 from ensemblectl.saving.observing.predict.results import compute_results
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.reading.definition import Model

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.compare.json_leaves import list_json_leaves
+from ensemble_runtime.checks.json_leaves import list_json_leaves
 from ensemblectl.saving.packing.user_code import is_user_source
 from ensemblectl.saving.reading.records.plain_results import Result, is_json_result
 

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ensemble_runtime.compare import tolerances
-from ensemble_runtime.devices.torch_placement import HALF_DTYPES
-from ensemble_runtime.functions.structures import flatten_arguments, rebuild
+from ensemble_runtime.checks import tolerances
+from ensemble_runtime.models.devices.torch_placement import HALF_DTYPES
+from ensemble_runtime.programs.functions.structures import flatten_arguments, rebuild
 from ensemblectl.saving.reading.cpu_calls import skip_compilation
 from ensemblectl.saving.reading.module_state import preserve_module
 from ensemblectl.saving.reading.torch_modules import find_forward_substitute, unwrap_module

@@ -8,12 +8,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from ensemble_runtime.compare.comparators import compare_labels, compare_values, measure_differences, measure_scale
-from ensemble_runtime.compare.results import PairedValues
-from ensemble_runtime.compare.tolerances import COMPILED_HALF, FP32, TF32, is_reduced_precision
-from ensemble_runtime.transforms.base import Array, Tensors, take_row
-from ensemble_runtime.transforms.chain import count_rows
-from ensemblectl.messages import format_names
+from ensemble_runtime.checks.comparators import compare_labels, compare_values, measure_differences, measure_scale
+from ensemble_runtime.checks.results import PairedValues
+from ensemble_runtime.checks.tolerances import COMPILED_HALF, FP32, TF32, is_reduced_precision
+from ensemble_runtime.programs.transforms.base import Array, Tensors, take_row
+from ensemble_runtime.programs.transforms.chain import count_rows
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.definition import Kind, Model
 from ensemblectl.saving.reading.records.plain_results import is_json_result
@@ -21,6 +20,7 @@ from ensemblectl.saving.running.equality import is_same_output
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
 from ensemblectl.saving.tensors.rules import RuleSetup
 from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.util.messages import format_names
 
 if TYPE_CHECKING:
     from ensemblectl.saving.observing.reference.live_modules import LiveModule

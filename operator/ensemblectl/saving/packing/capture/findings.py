@@ -12,7 +12,6 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any
 
-from ensemblectl.messages import format_names
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.capture.credentials import MAX_SCANNED_BYTES, CredentialScan
 from ensemblectl.saving.packing.capture.outside import OpenedFiles, select_user_files
@@ -20,6 +19,7 @@ from ensemblectl.saving.packing.capture.variables import classify_variables
 from ensemblectl.saving.packing.user_code import list_names, read_source_lines, walk_code
 from ensemblectl.saving.reading.project import UsedPaths
 from ensemblectl.saving.reading.variables import Variables
+from ensemblectl.util.messages import format_names
 
 _MAX_LISTED = 20
 _MAX_PATH_CHARACTERS = 4096

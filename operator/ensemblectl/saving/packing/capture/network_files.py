@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from ensemble_runtime.backends.onnx.graph import node_subgraphs
+from ensemble_runtime.models.backends.onnx.graph import node_subgraphs
 
 _MANGLED_NAME = re.compile(rb"(?<=___torch_mangle_)\d+")
 """TorchScript numbers its classes with a counter of the process."""

@@ -17,9 +17,9 @@ from urllib.request import url2pathname
 
 from packaging.requirements import InvalidRequirement, Requirement
 
-from ensemble_runtime.versions.pins import MAX_PINS, Pins, make_pins, normalize_name, select_required
-from ensemblectl.local.training.requirements import PROJECT
-from ensemblectl.push.images.needs import read_image_versions
+from ensemble_runtime.config.pins import MAX_PINS, Pins, make_pins, normalize_name, select_required
+from ensemblectl.cluster.push.images.needs import read_image_versions
+from ensemblectl.running.local.training.requirements import PROJECT
 
 _INDEX_HOSTS = re.compile(r"files\.pythonhosted\.org|download[\w-]*\.pytorch\.org")
 _SYSTEM_INSTALLERS = ("conda", "debian", "rpm")

@@ -16,7 +16,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.tags import sys_tags
 
-from ensemble_runtime.versions.pins import normalize_name
+from ensemble_runtime.config.pins import normalize_name
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.distributions.installed import Package
 

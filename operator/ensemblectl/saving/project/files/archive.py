@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ensemble_runtime.config.transforms.functions import LARGE_FILE_ROLES, PROJECT_ROLE
-from ensemble_runtime.functions.project.index import INDEX_ENTRY, ProjectIndex, StoredFile, relocate_paths
+from ensemble_runtime.programs.functions.project.index import INDEX_ENTRY, ProjectIndex, StoredFile, relocate_paths
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.files.rules import Reason
 from ensemblectl.saving.project.files.selection import Selection

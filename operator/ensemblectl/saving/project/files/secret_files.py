@@ -11,12 +11,12 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from ensemblectl.messages import format_names
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.capture.credentials import MAX_SCANNED_BYTES, CredentialScan, is_harmless
 from ensemblectl.saving.project.files.rules import Reason, is_credential
 from ensemblectl.saving.project.files.selection import Patterns, Selection, Usage
 from ensemblectl.saving.project.files.texts import read_text
+from ensemblectl.util.messages import format_names
 
 _SETTING = re.compile(
     r"""^[ \t]*(?P<comment>\#[ \t]*)?(?:export[ ]+)?(?P<name>[A-Za-z_][\w.-]*)[ \t]*[=:][ \t]*

@@ -6,10 +6,10 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from ensemblectl.messages import format_names
 from ensemblectl.saving.project.files.elsewhere import HUB_REPOSITORY_PREFIX
 from ensemblectl.saving.project.files.rules import Reason
 from ensemblectl.saving.project.files.selection import Selection
+from ensemblectl.util.messages import format_names
 
 _MAX_NAMED_FILES = 3
 """The report only counts the files of a folder that has more."""

@@ -13,9 +13,9 @@ from copy import deepcopy
 from functools import partial
 from typing import Any
 
-from ensemble_runtime.functions.layout import ModelIdentity
-from ensemble_runtime.functions.predict.methods import CALL, Method, route_method
-from ensemble_runtime.functions.predict.weights import MAX_COMPARED_BYTES
+from ensemble_runtime.programs.functions.layout import ModelIdentity
+from ensemble_runtime.programs.functions.predict.methods import CALL, Method, route_method
+from ensemble_runtime.programs.functions.predict.weights import MAX_COMPARED_BYTES
 
 _MAX_SETS = 16
 

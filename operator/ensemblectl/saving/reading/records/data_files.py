@@ -10,15 +10,15 @@ from typing import Any
 
 import pandas
 
+from ensemble_runtime.data.tables.file_records import RecordBatch
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.tables.file_records import RecordBatch
 from ensemblectl.data.files import read_bytes
 from ensemblectl.data.readers.formats import (
     TextFormat,
 )
 from ensemblectl.data.records import read_records
 from ensemblectl.data.sources import Source
-from ensemblectl.messages import note
+from ensemblectl.util.messages import note
 
 _RECORD_FILE_SUFFIXES = (".json", ".jsonl", ".ndjson", ".parquet")
 

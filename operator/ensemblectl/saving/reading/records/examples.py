@@ -6,9 +6,9 @@ from typing import Any
 
 from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
 from ensemble_runtime.config.member import TEXT_BYTES
-from ensemble_runtime.tables.file_values import FileContent
-from ensemble_runtime.tables.json_values import dump_json
-from ensemble_runtime.tables.value_types import FILE_KIND, SEQUENCE_KINDS, ValueType
+from ensemble_runtime.data.tables.file_values import FileContent
+from ensemble_runtime.data.tables.json_values import dump_json
+from ensemble_runtime.data.tables.value_types import FILE_KIND, SEQUENCE_KINDS, ValueType
 
 _MAX_KEYS = 32
 """More keys are probably data, which may be private."""

@@ -11,12 +11,12 @@ from typing import Any
 
 import pandas
 
-from ensemble_runtime.functions.adapters import FILE_FORMS, FILE_KEY, call_with_file, call_with_file_names
-from ensemble_runtime.functions.records import is_null
-from ensemble_runtime.tables.file_values import Keys, map_leaves
-from ensemblectl.client.files import to_object_array
+from ensemble_runtime.data.tables.file_values import Keys, map_leaves
+from ensemble_runtime.programs.functions.adapters import FILE_FORMS, FILE_KEY, call_with_file, call_with_file_names
+from ensemble_runtime.programs.functions.records import is_null
+from ensemblectl.clients.gateway.files import to_object_array
 from ensemblectl.data.readers.json_layouts import transpose_records
-from ensemblectl.messages import format_names
+from ensemblectl.util.messages import format_names
 
 _NUMBER_TYPES = frozenset((int, float, bool, type(None)))
 

@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 import pandas
 
-from ensemble_runtime.tables.file_values import MAX_FILE_BYTES
-from ensemble_runtime.tables.json_values import MAX_DEPTH, spell_key
-from ensemble_runtime.tables.value_types import FILE_KIND, RESTORED_KINDS, SEQUENCE_KINDS, Null, ValueType
+from ensemble_runtime.data.tables.file_values import MAX_FILE_BYTES
+from ensemble_runtime.data.tables.json_values import MAX_DEPTH, spell_key
+from ensemble_runtime.data.tables.value_types import FILE_KIND, RESTORED_KINDS, SEQUENCE_KINDS, Null, ValueType
 from ensemblectl.saving.errors import SaveError
 
 _JSON_KINDS = {"bool", "int", "float", "str", "list", "dict"}

@@ -8,12 +8,12 @@ from operator import is_not
 
 import numpy as np
 
-from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.functions.layout import Structure, Value
-from ensemble_runtime.functions.structures import pad_rows, serialize
-from ensemble_runtime.functions.values import encode_leaves
-from ensemble_runtime.transforms.base import Array, Tensors
+from ensemble_runtime.models.backends.checks import summarize_error
+from ensemble_runtime.programs.functions.layout import Structure, Value
+from ensemble_runtime.programs.functions.structures import pad_rows, serialize
+from ensemble_runtime.programs.functions.values import encode_leaves
+from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.definition import Definition, Kind, Model
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run

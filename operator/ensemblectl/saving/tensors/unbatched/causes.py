@@ -8,8 +8,8 @@ from dataclasses import replace
 import numpy as np
 
 from ensemble_runtime.config.member import TEXT_BYTES
-from ensemble_runtime.functions.layout import Structure, Value
-from ensemble_runtime.transforms.base import Array, Tensors
+from ensemble_runtime.programs.functions.layout import Structure, Value
+from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.columns import find_datatype, merge_shapes
 from ensemblectl.saving.reading.definition import Kind, Model

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ensemble_runtime.functions.structures import pad_rows, to_array
+from ensemble_runtime.programs.functions.structures import pad_rows, to_array
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.functions.layout import EnsembleLayout
+from ensemble_runtime.programs.functions.layout import EnsembleLayout
 from ensemblectl.saving.reading.sample import UNLIMITED
 
 

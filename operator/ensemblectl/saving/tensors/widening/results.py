@@ -7,8 +7,8 @@ from typing import Any
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.functions.values import DEFAULT_RESULT
-from ensemble_runtime.transforms.base import Array
+from ensemble_runtime.programs.functions.values import DEFAULT_RESULT
+from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.records.plain_results import Result, is_json_result
 from ensemblectl.saving.reading.sample import TENSOR_NAME, UNLIMITED

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.functions.layout import Record
-from ensemble_runtime.transforms.base import Array
+from ensemble_runtime.programs.functions.layout import Record
+from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.reading.columns import LARGE_INTEGER
 from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run

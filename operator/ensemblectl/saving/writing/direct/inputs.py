@@ -10,11 +10,11 @@ from ensemble_runtime.config import ColumnType, ModelFormat, TensorSpec
 from ensemble_runtime.config.model_description import FeatureUse
 from ensemble_runtime.config.sizes import MAX_TABLE_ROWS, count_default_queue_rows, is_table, row_stride
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemblectl.authoring.columns import TypedColumn, list_examples
-from ensemblectl.messages import format_names
+from ensemblectl.importing.authoring.columns import TypedColumn, list_examples
 from ensemblectl.saving.errors import TransformNeededError
 from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.util.messages import format_names
 
 
 def declare_inputs(

@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import numpy as np
 
-from ensemble_runtime.backends.trees.features import FeatureReader, FeatureTable
 from ensemble_runtime.config import Member, ModelFormat, TensorSpec
 from ensemble_runtime.config.model_description import FeatureUse
+from ensemble_runtime.data.tables.frame_columns import Column
+from ensemble_runtime.data.tables.frames import find_time_zone
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.functions.layout import MemberLayout
-from ensemble_runtime.tables.frame_columns import Column
-from ensemble_runtime.tables.frames import find_time_zone
+from ensemble_runtime.models.backends.trees.features import FeatureReader, FeatureTable
+from ensemble_runtime.programs.functions.layout import MemberLayout
 from ensemblectl.saving.errors import TransformNeededError
 from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.tensors.signature import Signature

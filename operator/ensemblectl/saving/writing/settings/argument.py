@@ -11,8 +11,7 @@ from pydantic import ValidationError
 from ensemble_operator.api.document import Fault
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.faults import explain
-from ensemblectl.authoring.manifest import build_document
-from ensemblectl.messages import format_names
+from ensemblectl.importing.authoring.manifest import build_document
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.writing.settings.edits import (
     Edit,
@@ -26,6 +25,7 @@ from ensemblectl.saving.writing.settings.edits import (
     to_tree,
 )
 from ensemblectl.saving.writing.settings.ownership import GENERATED, is_addition, is_required_removal
+from ensemblectl.util.messages import format_names
 
 _TENSOR_FIELDS = "inputs|outputs|transforms|explanation|verification"
 _INDEPENDENT_FIELDS = ("autoscaling", "devices", "objective", "placement", "service")

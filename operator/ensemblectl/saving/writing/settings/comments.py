@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from ensemblectl.authoring.manifest import PER_COLUMN_FIELDS, Commented
+from ensemblectl.importing.authoring.manifest import PER_COLUMN_FIELDS, Commented
 from ensemblectl.saving.writing.settings.edits import ITEM_KEYS, FieldPath
 
 _GENERATED_HEADING = "Written by ensemblectl.save"

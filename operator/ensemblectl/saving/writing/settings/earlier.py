@@ -13,11 +13,11 @@ import yaml
 
 from ensemble_operator.api.document import documents
 from ensemble_runtime.errors import ManifestError
-from ensemblectl.manifest_file import GENERATED, read_text
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.writing.folder import MANIFEST
 from ensemblectl.saving.writing.settings.comments import Comment, read_comments
 from ensemblectl.saving.writing.settings.edits import Tree, get_value, to_tree
+from ensemblectl.util.manifests.files import GENERATED, read_text
 
 _SEPARATOR = re.compile(r"^---(?=\s|$)", re.MULTILINE)
 

@@ -7,7 +7,7 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
 
-from ensemble_runtime.versions.pins import split_pin
+from ensemble_runtime.config.pins import split_pin
 
 FieldPath = tuple[str, ...]
 Tree = dict[str, Any]

@@ -11,9 +11,8 @@ from typing import Any
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_runtime.errors import ManifestError
-from ensemble_runtime.verification.digests import hash_ensemble
-from ensemblectl.authoring.manifest import format_document
-from ensemblectl.messages import format_names
+from ensemble_runtime.programs.verification.digests import hash_ensemble
+from ensemblectl.importing.authoring.manifest import format_document
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.writing.folder import MANIFEST
 from ensemblectl.saving.writing.manifest import format_heading
@@ -30,6 +29,7 @@ from ensemblectl.saving.writing.settings.edits import (
     to_tree,
 )
 from ensemblectl.saving.writing.settings.ownership import History, Verdict
+from ensemblectl.util.messages import format_names
 
 _MAX_LISTED = 20
 

@@ -1,0 +1,52 @@
+"""Turns the records that `save` has stored into the inputs of a client."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from numpy.typing import NDArray
+
+from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_runtime.checks.requests import StoredRequest
+from ensemble_runtime.checks.results import decode_texts
+from ensemble_runtime.checks.samples import read_samples
+from ensemble_runtime.config.transforms.spec import find_functions_options
+from ensemble_runtime.data.tables.file_values import NAME_SUFFIX
+from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.migrations.saved_folders import find_saved_samples
+from ensemblectl.clients.gateway.files import StoredFile, to_object_array
+from ensemblectl.running.local.models import fetch_samples_file
+
+
+def to_client_inputs(request: StoredRequest, spec: EnsembleSpec) -> dict[str, NDArray[Any]]:
+    """Return the inputs with which a client sends a stored request."""
+    inputs = {}
+    for tensor in spec.request_signature.inputs:
+        values = request.inputs[tensor.name]
+        if tensor.is_file:
+            names = request.inputs.get(tensor.name + NAME_SUFFIX, [b""] * len(values))
+            files = [StoredFile(name.decode(), file.tobytes()) for name, file in zip(names, values, strict=True)]
+            inputs[tensor.name] = to_object_array(files)
+        else:
+            inputs[tensor.name] = decode_texts(values)
+    return inputs
+
+
+def read_load_inputs(spec: EnsembleSpec) -> dict[str, NDArray[Any]] | None:
+    """Return the records with which saved functions may be put under load, or None if synthetic rows will do.
+
+    Raises:
+        EnsembleError: No record may run, or none is stored.
+    """
+    options = find_functions_options(spec)
+    if options is None:
+        return None
+    if options.side_effects:
+        raise ManifestError("--measure: the saved functions have side effects, and a trial repeats records; omit it")
+    source = find_saved_samples(spec.transforms, spec.verification)
+    requests = () if source is None else read_samples(fetch_samples_file(source), max_requests=1).requests
+    if not requests:
+        raise ManifestError(
+            "--measure: saved functions need the records of `verification`; restore it, or omit the flag"
+        )
+    return to_client_inputs(requests[0], spec)

@@ -1,0 +1,144 @@
+"""Gives CUDA graphs to the GPU members that cannot have several batches in flight; see `BlockingStreamModel`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from copy import copy
+from dataclasses import replace
+from functools import partial
+
+from ensemble_runtime.config import Member, TensorSpec
+from ensemble_runtime.models.backends.base import Model
+from ensemble_runtime.models.backends.checks import find_working_length
+from ensemble_runtime.models.backends.tokenizer import GPU_BUCKETS
+from ensemble_runtime.models.backends.wrappers import PostprocessedModel
+from ensemble_runtime.models.engines.autotune import MakeRows, ModelBenchmark, Policy, autotune, sole_result
+from ensemble_runtime.models.engines.base import Candidate
+from ensemble_runtime.models.engines.cuda.executor import ThreadBoundModel, create_compute_thread, release_device_memory
+from ensemble_runtime.models.engines.cuda.selection import TOLERANCE, reopen_model, stream_candidates
+from ensemble_runtime.models.engines.cuda.streams import (
+    BlockingStreamModel,
+    CompilerFactory,
+    DevicePreprocessedModel,
+    padded_sizes,
+)
+from ensemble_runtime.models.engines.guard import GuardedModel
+from ensemble_runtime.models.engines.tuning_cache import TuningCache
+from ensemble_runtime.models.members.preprocess import ColumnsModel, PreprocessedModel, TextModel
+from ensemble_runtime.models.members.validation import LengthLimitedModel
+
+logger = logging.getLogger(__name__)
+
+_LENGTHS = (16, 32, 48, 64, 96, 128, 192, 256, 384, 512, 768, 1024, 2048)
+"""Texts are padded to these token counts, or to the model's maximum."""
+_PROBE_LENGTH = 32
+
+
+def compile_blocking(
+    member: Member, model: Model, inputs: Sequence[TensorSpec], batch_size: int, cache: TuningCache, *, overlaps: bool
+) -> Model:
+    """Return a member's model on its fastest stream engine, or unchanged if `select_executor` will choose that.
+
+    Args:
+        model: The warmed-up model on a GPU.
+        cache: Records the decision, and holds the demoted engines.
+        overlaps: Whether the cell has several batches in flight.
+    """
+    if isinstance(model, PostprocessedModel | LengthLimitedModel):
+        wrapper = copy(model)
+        wrapper.model = compile_blocking(member, model.model, inputs, batch_size, cache, overlaps=overlaps)
+        return wrapper
+    if isinstance(model, ColumnsModel) and model.whole_inputs is not None:
+        compiled = compile_blocking(member, model.model, model.given, batch_size, cache, overlaps=overlaps)
+        return replace(model, model=compiled)
+    select = partial(_select_engine, member, batch_size, cache)
+    sizes = padded_sizes(batch_size)
+    if isinstance(model, TextModel):
+        return _compile_text_model(member, model, batch_size, cache)
+    if overlaps:
+        return model
+    if not isinstance(model, PreprocessedModel):
+        build = partial(BlockingStreamModel, model, inputs, {1: sizes})
+        is_fixed = all(spec.fixed for spec in inputs)
+        return select(model, model, inputs, [(size, 1) for size in sizes], build) if is_fixed else model
+    steps = stream_candidates(member.model_copy(update={"engines": None}), model.step)
+    if not steps or not all(spec.fixed for spec in model.given):
+        return model
+
+    def build_chain(factory: CompilerFactory) -> Model:
+        step_factory = steps[-1].build()  # without graphs, since the shapes vary
+        assert step_factory is not None
+        return DevicePreprocessedModel(
+            model, BlockingStreamModel(model.model, model.given, {1: sizes}, factory), step_factory
+        )
+
+    length = find_working_length(model, inputs, _PROBE_LENGTH)
+    return select(model, model.model, inputs, [(size, length) for size in sizes], build_chain)
+
+
+def _compile_text_model(member: Member, model: TextModel, batch_size: int, cache: TuningCache) -> Model:
+    """Compile the model behind a tokenizer for a few padded lengths, and verify it with real texts."""
+    lengths = _enable_length_buckets(member, model)
+    if not lengths:
+        return model
+    by_length = {length: padded_sizes(max(1, min(batch_size, GPU_BUCKETS.tokens // length))) for length in lengths}
+    shapes = [(size, length) for length, each in by_length.items() for size in each]
+    inner = model.model
+    build = partial(BlockingStreamModel, inner, model.given, by_length)
+    selected = _select_engine(
+        member, batch_size, cache, inner, inner, model.given, shapes, build, model.make_token_rows
+    )
+    has_engine = isinstance(selected, GuardedModel) and selected is not inner
+    if not has_engine:  # padding would only cost time
+        model.stop_padding()
+    return model.before(selected)
+
+
+def _enable_length_buckets(member: Member, model: TextModel) -> list[int]:
+    """Pad texts to a few lengths and return those, unless padding changes the model's outputs."""
+    longest = model.given[0].max_length
+    lengths = [*(length for length in _LENGTHS if length < longest), longest]
+    if model.pad_to_lengths(lengths, TOLERANCE[member.precision]):
+        return lengths
+    logger.warning("member '%s' runs without CUDA graphs, because padding a text changes its outputs", member.name)
+    return []
+
+
+def _select_engine(
+    member: Member,
+    batch_size: int,
+    cache: TuningCache,
+    reference: Model,
+    compiled: Model,
+    inputs: Sequence[TensorSpec],
+    shapes: Sequence[tuple[int, int]],
+    build: Callable[[CompilerFactory], Model],
+    make_rows: MakeRows | None = None,
+) -> Model:
+    """Autotune the stream engines of `compiled`, which is `reference` or its last part, on each of the shapes."""
+    engines = stream_candidates(member, compiled)
+    if not engines:
+        return reference
+    thread = create_compute_thread(member.name)  # a graph belongs to the thread that captured it
+
+    def build_in_thread(engine: Candidate[CompilerFactory]) -> Model | None:
+        factory = engine.build()
+        return None if factory is None else ThreadBoundModel(thread.submit(build, factory).result(), thread)
+
+    candidates = [engine.with_build(partial(build_in_thread, engine)) for engine in engines]
+    subject, fallback = f"member '{member.name}'", ThreadBoundModel(reference, thread)
+    timed = min(batch_size, GPU_BUCKETS.tokens // _PROBE_LENGTH)
+    # Every shape runs twice, so that a graph that does nothing returns other rows than it should.
+    twice = [shape for shape in reversed(shapes) for _ in range(2)]
+    benchmark = ModelBenchmark(fallback, inputs, twice, (timed,), TOLERANCE[member.precision], make_rows=make_rows)
+    release_device_memory()
+    benchmark.record_cases()  # first, because building an engine may replace the reference's session
+    choices = autotune(
+        subject, fallback, candidates, benchmark, policy=Policy.FIRST, cache=cache, key="stream", reuse=False
+    )
+    if sole_result(choices) is fallback:
+        thread.submit(reopen_model, reference).result()
+    release_device_memory()
+    benchmark.run_reference()  # the fallback needs its memory beside the engine's
+    return benchmark.guard(subject, choices.values(), sole_result(choices), fallback, cache)

@@ -1,0 +1,241 @@
+"""Runs each routed call on its member, on the model's own method, or on both."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from ensemble_runtime.config.call_outcomes import CallOutcome
+from ensemble_runtime.config.transforms.base import format_member_output
+from ensemble_runtime.programs.functions.predict.methods import Handler, Method, route_methods
+from ensemble_runtime.programs.functions.predict.routes import Route
+from ensemble_runtime.programs.functions.predict.state import ModelState
+from ensemble_runtime.programs.functions.structures import flatten_output, to_array
+from ensemble_runtime.programs.transforms.base import Array, Tensors
+from ensemble_runtime.programs.transforms.records import CallSample, MemberCall, Members, Place, are_equal_rows
+
+_MAX_SHARED_CALLS = 256
+"""A loop over folds may be around one over flips or windows, whose outputs then wait for the next fold."""
+
+Arguments = tuple[Any, ...]
+Keywords = dict[str, Any]
+
+
+class ReplacedModelError(BaseException):
+    """Only the own method could compute a call, but the user has replaced the member's file.
+
+    It is not an `Exception`, for which the code may return a default.
+    """
+
+
+@dataclass(eq=False)
+class _SharedCall:
+    rows: Tensors
+    outputs: Tensors
+    unread: set[str]
+    """The members whose outputs the code has not asked for yet."""
+
+
+class RecordCalls:
+    """The calls of one run of the function."""
+
+    __slots__ = ("members", "pid", "replaced", "shared")
+
+    def __init__(self, members: Members, replaced: Collection[str] = ()) -> None:
+        self.members = members
+        self.replaced = replaced
+        """The members whose files were not built from the models, and whose outputs therefore define the result."""
+        self.shared: list[_SharedCall] = []
+        self.pid = os.getpid()
+
+
+class Router:
+    """Receives the calls of a function's models. Outside of `activate`, each runs on the own method."""
+
+    def __init__(self, models: Mapping[str, Any], routes: Sequence[Route], states: Mapping[str, ModelState]) -> None:
+        """`models` and their `states` are by the user's names. A route without a model is never called."""
+        self._models = models
+        self._routes = routes
+        self._states = states
+        self._member_count = len(routes)
+        self._record: RecordCalls | None = None
+        self._lock = threading.RLock()
+        """The function may call its models from several threads, but the members take one call at a time."""
+        self._computing_thread: int | None = None
+
+    def install(self) -> ExitStack:
+        """Replace the methods that have a member. Closing the result restores them."""
+        undoing = ExitStack()
+        for name, model in self._models.items():
+            undoing.enter_context(self.attach(name, model, self._states[name]))
+        return undoing
+
+    def attach(self, name: str, model: Any, state: ModelState | None = None) -> ExitStack:
+        """Like `install`, for one object that is a model as it is now, or as it was for `state`."""
+        return route_methods(model, self.create_handlers(name, state or ModelState(model)))
+
+    def create_handlers(self, name: str, state: ModelState) -> dict[str, Handler]:
+        """Return the handler of each method of a model that has a member."""
+        routes = [route for route in self._routes if route.call.model == name]
+        return {route.call.method: partial(self._call_model, route, state) for route in routes}
+
+    @contextmanager
+    def activate(self, record: RecordCalls) -> Iterator[None]:
+        """Send the calls in the block to a record's members."""
+        outer = self._record
+        self._record = record
+        try:
+            yield
+        finally:
+            with self._lock:  # a thread of the function may still wait for a member
+                self._record = outer
+
+    def keep_active(self, record: RecordCalls) -> None:
+        """Like `activate`, from now on, for requests that overlap. They share one record while its version lasts."""
+        if self._record is None or self._record.replaced is not record.replaced:
+            self._record = record
+
+    def is_program_calling(self) -> bool:
+        """Return whether a call in this thread comes from a record's code, and not from a member or its loading."""
+        return self._record is not None and self._computing_thread != threading.get_ident()
+
+    def _call_model(self, route: Route, state: ModelState, own: Method, args: Arguments, kwargs: Keywords) -> Any:
+        record = self._record
+        if record is None or record.pid != os.getpid():  # a child process must not use the worker's connection
+            return own(*args, **kwargs)
+        member = route.member.member
+        if member in record.replaced:
+            return self._call_replacement(record, route, args, kwargs)
+
+        members = record.members
+        place = members.choose_place(member, _measure_size(args, kwargs))
+        if place is Place.OWN_METHOD:
+            return own(*args, **kwargs)
+        if place is Place.BOTH:
+            return self._sample_call(record, route, state, own, args, kwargs)
+
+        output = self._call_member(record, route, args, kwargs) if state.is_unchanged() else CallOutcome.MODEL_CHANGED
+        if type(output) is not CallOutcome:
+            members.count_call(member, members.served)
+            return output
+        members.count_call(member, output)
+        expected = own(*args, **kwargs)
+        _switch_off_if_stateful(members, member, state, output)
+        return expected
+
+    def _sample_call(
+        self, record: RecordCalls, route: Route, state: ModelState, own: Method, args: Arguments, kwargs: Keywords
+    ) -> Any:
+        """Run a call on the member and on the own method, and compare their outputs and their times."""
+        members = record.members
+        member = route.member.member
+        size = _measure_size(args, kwargs)
+        started = members.read_clock()
+        output = self._call_member(record, route, args, kwargs) if state.is_unchanged() else CallOutcome.MODEL_CHANGED
+        obstacle = output if type(output) is CallOutcome else None
+        members.count_call(member, obstacle or CallOutcome.SAMPLE)
+
+        switched = members.read_clock()
+        try:
+            expected = own(*args, **kwargs)
+        except Exception:
+            if obstacle is None:
+                members.switch_off(member, "that method has raised an exception where the member has not")
+            raise
+        own_seconds = members.read_clock() - switched
+        if _switch_off_if_stateful(members, member, state, obstacle):
+            return expected
+        if obstacle is not None:
+            members.record_sample(CallSample(member, size, own_seconds, obstacle=obstacle))
+            return expected
+
+        arrays = _list_arrays(expected), _list_arrays(output)
+        sample = CallSample(member, size, own_seconds, switched - started, *arrays)
+        return output if members.record_sample(sample) else expected
+
+    def _call_replacement(self, record: RecordCalls, route: Route, args: Arguments, kwargs: Keywords) -> Any:
+        output = self._call_member(record, route, args, kwargs)
+        if type(output) is CallOutcome:
+            raise ReplacedModelError(
+                f"a call needs the original model '{route.call.model}', but its member's file has been replaced; save "
+                "the ensemble again"
+            )
+        record.members.count_call(route.member.member, record.members.served)
+        return output
+
+    def _call_member(self, record: RecordCalls, route: Route, args: Arguments, kwargs: Keywords) -> Any:
+        """Return the member's output, or else the `CallOutcome` that says why it has none."""
+        rows = route.encode(args, kwargs)
+        if rows is None:
+            return CallOutcome.ARGUMENTS
+        member = route.member.member
+        get_argument = partial(_get_first_argument, args, kwargs)
+        if member not in record.replaced and not record.members.is_in_domain(member, rows, get_argument):
+            return CallOutcome.DOMAIN
+        with self._lock:
+            self._computing_thread = threading.get_ident()
+            try:
+                outputs = self._take_outputs(record, route, rows) if self._record is record else {}
+            finally:
+                self._computing_thread = None
+        if format_member_output(route.member.output.tensors[0], member) not in outputs:
+            return CallOutcome.FAILED
+        try:
+            return route.codec.decode_output(route.member, outputs)
+        except TypeError:  # a serialized output may have a class that the sample lacks
+            return CallOutcome.FAILED
+
+    def _take_outputs(self, record: RecordCalls, route: Route, rows: Tensors) -> Tensors:
+        """Cells run side by side, so all that usually get these arguments start now, and their outputs are kept."""
+        member = route.member.member
+        if not record.members.runs_side_by_side:
+            return record.members.predict(MemberCall(rows, (member,)))
+
+        for shared in record.shared:
+            if member in shared.unread and are_equal_rows(shared.rows, rows):
+                break
+        else:
+            names = None if len(route.siblings) == self._member_count else route.siblings
+            shared = _SharedCall(rows, record.members.predict(MemberCall(rows, names)), set(route.siblings))
+            record.shared.append(shared)
+            del record.shared[:-_MAX_SHARED_CALLS]
+
+        shared.unread.remove(member)
+        if not shared.unread:
+            record.shared.remove(shared)
+        return shared.outputs
+
+
+def _switch_off_if_stateful(members: Members, member: str, state: ModelState, obstacle: CallOutcome | None) -> bool:
+    """Return whether the own method, which has just run, has left state behind in an unchanged model."""
+    is_stateful = obstacle is not CallOutcome.MODEL_CHANGED and state.has_kept_state()
+    if is_stateful:
+        members.switch_off(member, "that method leaves state behind")
+    return is_stateful
+
+
+def _get_first_argument(args: Arguments, kwargs: Keywords) -> Any:
+    return args[0] if args else next(iter(kwargs.values()))
+
+
+def _measure_size(args: Arguments, kwargs: Keywords) -> int:
+    """Return the size class of a call: the base-2 logarithm of its number of values."""
+    values = 0
+    for argument in (*args, *kwargs.values()):
+        shape = getattr(argument, "shape", None)
+        if isinstance(shape, tuple):
+            values += math.prod(shape)
+        elif isinstance(argument, list | tuple):
+            values += len(argument)
+    return values.bit_length()
+
+
+def _list_arrays(output: Any) -> list[Array]:
+    _, leaves = flatten_output(output)
+    return list(map(to_array, leaves))

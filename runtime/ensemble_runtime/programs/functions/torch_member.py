@@ -1,0 +1,60 @@
+"""Runs a torch module that could not be exported, or a callable that used a GPU, eagerly on its cell's device."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+
+from ensemble_runtime.config import Precision
+from ensemble_runtime.models.backends.python import LoadContext
+from ensemble_runtime.models.devices.torch_placement import list_tensors
+from ensemble_runtime.programs.functions.member import SavedCallable
+from ensemble_runtime.programs.functions.structures import flatten_arguments, rebuild
+
+_AUTOCAST_DTYPES: dict[str, Any] = {Precision.FP16: torch.float16, Precision.BF16: torch.bfloat16}
+
+
+class SavedTorchCallable(SavedCallable):
+    """The base of the class in such a member's ``model.py``."""
+
+    tf32_flags = (True, True)
+    """Whether the user allowed TF32 in matrix products, and in cuDNN."""
+    has_autocast = False
+    """Whether the code applies autocast itself. Its other lines may rely on FP32."""
+
+    def load(self, context: LoadContext) -> None:
+        super().load(context)
+        if context.device == "cpu":
+            return
+        call = self._layout.call
+        if call.is_torch:
+            _move_module(self._model, context.device)
+        if call.method is None:
+            self._model = partial(self._call_on_gpu, self._model, context)
+        else:
+            method = partial(self._call_on_gpu, getattr(self._model, call.method), context)
+            self._model = SimpleNamespace(**{call.method: method})
+
+    def _call_on_gpu(self, function: Callable[..., Any], context: LoadContext, /, *args: Any, **kwargs: Any) -> Any:
+        structure, leaves = flatten_arguments((args, kwargs))
+        if any(isinstance(leaf, torch.Tensor) for leaf in leaves):  # Keras takes arrays, in containers of exact types
+            moved = [leaf.to(context.device) if isinstance(leaf, torch.Tensor) else leaf for leaf in leaves]
+            args, kwargs = rebuild(structure, moved)
+
+        # The flags are global to a process with several members.
+        flags = (False, False) if context.precision == Precision.FP32_STRICT else self.tf32_flags
+        torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32 = flags
+        dtype = None if self.has_autocast else _AUTOCAST_DTYPES.get(context.precision)
+        with torch.autocast("cuda", dtype, enabled=dtype is not None):
+            return function(*args, **kwargs)
+
+
+def _move_module(module: Any, device: str) -> None:
+    module.to(device)
+    for tensor in list_tensors(module):
+        if tensor.is_cpu and not tensor.is_quantized:
+            tensor.data = tensor.data.to(device)

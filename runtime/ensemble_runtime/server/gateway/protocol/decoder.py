@@ -1,0 +1,226 @@
+"""Decodes the requests whose fields are matched to the inputs by name.
+
+These are all V1 requests, and V2 requests with one tensor per column. Each takes the same steps: look up the match of
+its names, list each input's values in row-major order, and pack them. Fields that no input reads are not decoded.
+Binary fields, which have not arrived yet, and values that the packers decline become an `InputPart` for each field.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from math import prod
+from typing import Any
+
+from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.config.records import list_record_keys
+from ensemble_runtime.data.tables.column_values import RowIds
+from ensemble_runtime.data.tables.columns import find_columns
+from ensemble_runtime.server.gateway.errors import bad_request
+from ensemble_runtime.server.gateway.protocol.columns import DISCARDED, Field, InputPart, read_part
+from ensemble_runtime.server.gateway.protocol.matching import FieldMatch, FieldMatcher
+from ensemble_runtime.server.gateway.protocol.packing import NumberPacker, PackedInput, TextPacker
+from ensemble_runtime.server.gateway.protocol.row_ids import describe_id_part, read_id_field, spell_ids
+from ensemble_runtime.server.gateway.protocol.v1 import describe_field
+
+_MAX_UNPACKED_VALUES = 32
+"""A longer binary field is cast faster by NumPy than through Python objects."""
+
+
+@dataclass(slots=True)
+class DecodedFields:
+    """The inputs of a request, as either `packed` or `parts`. The attributes correspond to those of `InferRequest`."""
+
+    rows: int
+    shapes: tuple[tuple[int, ...], ...]
+    hint: str | None
+    packed: Sequence[PackedInput] = ()
+    parts: tuple[InputPart, ...] = ()
+    binary: tuple[tuple[int, int], ...] = ()
+    """The staging buffer and size of each binary field, in the order in which they follow the JSON."""
+    row_ids: RowIds = ()
+    id_part: InputPart | None = None
+    """The ID column, if it is binary and has not arrived yet."""
+
+
+class FieldDecoder:
+    """Decodes the fields of requests for one signature. Threads may share it."""
+
+    def __init__(
+        self,
+        specs: Sequence[TensorSpec],
+        max_rows: int,
+        optional_columns: Collection[str] = (),
+        id_column: str | None = None,
+    ) -> None:
+        self._specs = specs
+        self._keys = frozenset(key for spec in specs for key in list_record_keys(spec))
+        self._optional_columns = [name for name in optional_columns if name in self._keys]
+        self._max_rows = max_rows
+        self._shapes = tuple(spec.shape for spec in specs)
+        self._is_typed = all(spec.column_types for spec in specs)
+        self._matcher = FieldMatcher(specs, id_column)
+        self._packers = [TextPacker(spec) if spec.text else NumberPacker(spec) for spec in specs]
+
+    def decode_records(self, records: Any) -> DecodedFields | None:
+        """Decode V1 instances with known keys and scalar values. Return None if they must be transposed to fields."""
+        if type(records) is not list or not 0 < len(records) <= self._max_rows or type(records[0]) is not dict:
+            return None
+        try:
+            match = self._matcher.get_cached(frozenset().union(*records))
+            if match is None:
+                return None
+            inputs = []
+            for get_values in match.getters:
+                values: list[Any] = []
+                for record in records:
+                    values += get_values(record)
+                inputs.append(values)
+        except (KeyError, TypeError):  # an instance lacks a column, or is no object
+            return None
+        # A column without a type must not mix Booleans and numbers, which only its field shows.
+        if not self._is_typed and len(records) > 1 and bool in map(type, chain.from_iterable(inputs)):
+            return None
+        packed = self._pack(inputs)
+        if packed is None:
+            return None
+        decoded = DecodedFields(len(records), self._shapes, match.hint, packed)
+        if match.id_name is not None:
+            decoded.row_ids = spell_ids([record.get(match.id_name) for record in records])
+        return decoded
+
+    def decode(self, fields: Mapping[str, Field], *, packs: bool = True) -> DecodedFields:
+        """Decode JSON fields, and check the sizes of binary ones. Without `packs`, the result always has `parts`.
+
+        Raises:
+            RequestError: 400 if columns are missing, or if a field has the wrong shape or values.
+        """
+        if self._optional_columns:
+            fields = self._fill_optional_columns(fields)
+        match = self._matcher.match(fields)
+        used = {name: fields[name] for name in chain.from_iterable(match.names)}
+        rows = _count_rows(used, self._max_rows)
+        shapes = tuple([_resolve_shape(spec, match.names[index], fields) for index, spec in enumerate(self._specs)])
+        decoded = DecodedFields(rows, shapes, match.hint)
+        if match.id_name is not None:
+            decoded.row_ids = self.read_row_ids(fields, rows)
+        sizes = {name: field.size for name, field in fields.items() if field.size}
+        packed = None if sizes or not packs else self._pack_fields(match, fields)
+        if packed is not None:
+            decoded.packed = packed
+            return decoded
+
+        buffers = {name: len(self._specs) + position for position, name in enumerate(used)}
+        parts = []
+        for index, spec in enumerate(self._specs):
+            for position, name in enumerate(match.names[index]):
+                parts.append(read_part(name, fields[name], spec, index, position, buffers[name]))
+        decoded.parts = tuple(parts)
+        if match.id_name in sizes:
+            buffer = buffers.setdefault(match.id_name, len(self._specs) + len(buffers))
+            decoded.id_part = describe_id_part(match.id_name, fields[match.id_name], buffer)
+        decoded.binary = tuple((buffers.get(name, DISCARDED), size) for name, size in sizes.items())
+        return decoded
+
+    def read_row_ids(self, fields: Mapping[str, Field], rows: int) -> RowIds:
+        """Return the values of the ID column, if the request has it in its JSON.
+
+        Raises:
+            RequestError: 400 unless it has one value for each row.
+        """
+        name = self._matcher.find_id_name(fields)
+        return () if name is None else read_id_field(name, fields[name], rows)
+
+    def _fill_optional_columns(self, fields: Mapping[str, Field]) -> Mapping[str, Field]:
+        """Return the fields with null wherever an optional column is omitted."""
+        spellings = {name: name for name in fields if name in self._keys}
+        unknown = [name for name in fields if name not in self._keys]
+        if unknown:
+            spellings |= find_columns([key for key in self._keys if key not in spellings], unknown)
+        if not spellings:  # the request has whole inputs, or columns that are taken by position
+            return fields
+        some_column = fields[next(iter(spellings.values()))]
+        rows = len(some_column.gaps.instances) if some_column.gaps else some_column.shape[0]
+        filled = dict(fields)
+        for column in self._optional_columns:
+            name = spellings.get(column)
+            if name is None:
+                filled[column] = Field((rows,), None, [None] * min(rows, self._max_rows))
+            elif (gaps := fields[name].gaps) is not None:
+                filled[name] = describe_field(gaps.fill(name))
+        return filled
+
+    def pack_parts(
+        self, parts: Sequence[InputPart], rows: int, buffers: Mapping[int, bytearray]
+    ) -> list[PackedInput] | None:
+        """Pack short binary fields that have arrived in `buffers`. Return None if each must be written by itself."""
+        inputs: list[list[Sequence[Any]]] = [[] for _ in self._specs]
+        for part in parts:
+            count = rows * part.width
+            values = part.list_values(count, buffers) if count <= _MAX_UNPACKED_VALUES else None
+            if values is None:
+                return None
+            inputs[part.index].append(values)
+        return self._pack([_interleave(columns) for columns in inputs])
+
+    def _pack_fields(self, match: FieldMatch, fields: Mapping[str, Field]) -> list[PackedInput] | None:
+        inputs = []
+        for spec, get_fields in zip(self._specs, match.getters, strict=True):
+            columns = [field.list_values(spec) for field in get_fields(fields)]
+            if None in columns:
+                return None
+            inputs.append(_interleave(columns))
+        return self._pack(inputs)
+
+    def _pack(self, inputs: Sequence[Sequence[Any]]) -> list[PackedInput] | None:
+        packed_inputs = []
+        for index, packer in enumerate(self._packers):
+            packed = packer.pack(inputs[index])
+            if packed is None:
+                return None
+            packed_inputs.append(packed)
+        return packed_inputs
+
+
+def _interleave(columns: Sequence[Sequence[Any]]) -> Sequence[Any]:
+    """Return the values of columns of one length in row-major order."""
+    return columns[0] if len(columns) == 1 else list(chain.from_iterable(zip(*columns, strict=True)))
+
+
+def _count_rows(fields: Mapping[str, Field], max_rows: int) -> int:
+    """Return the number of rows, after checking that the fields are complete and agree on it."""
+    for name, field in fields.items():
+        if field.gaps is not None:
+            raise bad_request(field.gaps.describe(name))
+    first = next(iter(fields))
+    rows = fields[first].shape[0]
+    if not 1 <= rows <= max_rows:
+        raise bad_request(f"inputs: got {rows} rows, expected 1 to {max_rows} per request")
+    for name, field in fields.items():
+        if field.shape[0] != rows:
+            raise bad_request(f"inputs: '{name}': got {field.shape[0]} rows, expected {rows} as in '{first}'")
+    return rows
+
+
+def _resolve_shape(spec: TensorSpec, names: Sequence[str], fields: Mapping[str, Field]) -> tuple[int, ...]:
+    """Return the row shape of an input that is read from the fields with these names."""
+    wide = [name for name in names if fields[name].width != 1]
+    if not wide:
+        found = tuple([len(names) if dim == -1 else dim for dim in spec.shape])
+        found = found if prod(found) == len(names) else (len(names),)
+    elif len(names) == 1:
+        found = fields[names[0]].shape[1:]
+    else:
+        raise bad_request(f"inputs: column '{wide[0]}': got {fields[wide[0]].width} values per row, expected one")
+    if found == spec.shape:
+        return found
+    if len(found) != len(spec.shape) or not all(
+        1 <= got <= spec.max_length if dim == -1 else got == dim for got, dim in zip(found, spec.shape, strict=True)
+    ):
+        expected = ", ".join(f"1..{spec.max_length}" if dim == -1 else str(dim) for dim in spec.shape)
+        raise bad_request(
+            f"inputs: '{spec.name}': got rows of shape {list(found)}, expected [{expected}]; the outermost array lists "
+            "the rows"
+        )
+    return found

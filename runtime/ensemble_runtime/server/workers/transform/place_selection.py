@@ -1,0 +1,56 @@
+"""Chooses the faster of a member and the model's own method, from the live calls that run on both. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+from ensemble_runtime.config.call_outcomes import CallOutcome
+from ensemble_runtime.programs.transforms.records import Place
+
+_TRIALS = 3
+"""The first calls run in both places. The latest so many samples count, and the fastest, as noise only adds time."""
+_SLOW_TRIAL_SECONDS = 0.05
+"""A call that takes this long needs one trial fewer. Only a second one shows state that it leaves behind."""
+_MAX_TIME_RATIO = 0.95
+"""A member must be faster than this, because the own method is always right."""
+_SAMPLE_INTERVAL = 100
+"""Between two samples, the chosen place computes for this multiple of the other one's time."""
+_MAX_CALLS_BETWEEN_SAMPLES = 2000
+_SHORTEST_SECONDS = 1e-6
+
+
+class PlaceSelection:
+    """The choice for the calls of one member that have one size class."""
+
+    def __init__(self) -> None:
+        self._own_seconds: deque[float] = deque(maxlen=_TRIALS)
+        self._member_seconds: deque[float] = deque(maxlen=_TRIALS)
+        self._faster = Place.OWN_METHOD
+        self._calls_until_sample = 0
+        self.reason = CallOutcome.SLOWER
+        """Why the own method is chosen, if it is: the latest sample was slower on the member, or did not fit it."""
+
+    def choose(self) -> Place:
+        """Return the place of the next call."""
+        self._calls_until_sample -= 1
+        return Place.BOTH if self._calls_until_sample < 0 else self._faster
+
+    def get_seconds(self) -> tuple[float, float]:
+        """Return the times that count, of the own method and of the member. There must have been a sample."""
+        return min(self._own_seconds), min(self._member_seconds)
+
+    def record(self, own_seconds: float, member_seconds: float | None) -> None:
+        """Record a call that has run in both places. Without `member_seconds`, it did not fit the member."""
+        self._own_seconds.append(max(own_seconds, _SHORTEST_SECONDS))
+        self._member_seconds.append(math.inf if member_seconds is None else max(member_seconds, _SHORTEST_SECONDS))
+        own, member = self.get_seconds()
+        is_member_faster = member < _MAX_TIME_RATIO * own
+        self._faster = Place.MEMBER if is_member_faster else Place.OWN_METHOD
+
+        trials = _TRIALS - 1 if own >= _SLOW_TRIAL_SECONDS else _TRIALS
+        if len(self._own_seconds) < trials:
+            return
+        # The attempt of a call that does not fit costs little.
+        cost = 1.0 if member == math.inf else max(own / member, member / own)
+        self._calls_until_sample = min(round(_SAMPLE_INTERVAL * cost), _MAX_CALLS_BETWEEN_SAMPLES)

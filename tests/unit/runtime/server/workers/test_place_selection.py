@@ -1,0 +1,53 @@
+"""A call runs in the faster place, and the samples in both places cost a small share of the time."""
+
+import random
+from collections import Counter
+
+import pytest
+
+from ensemble_runtime.programs.transforms.records import Place
+from ensemble_runtime.server.workers.transform.place_selection import PlaceSelection
+
+
+def count_places(selection, own_seconds, member_seconds, calls):
+    places = Counter()
+    for _ in range(calls):
+        place = selection.choose()
+        places[place] += 1
+        if place is Place.BOTH:
+            selection.record(own_seconds, member_seconds)
+    return places
+
+
+@pytest.mark.parametrize(
+    ("member_seconds", "place"),
+    [(0.001, Place.MEMBER), (0.0099, Place.OWN_METHOD), (0.02, Place.OWN_METHOD), (None, Place.OWN_METHOD)],
+)
+def test_member_computes_only_if_it_is_clearly_faster(member_seconds, place):
+    assert set(count_places(PlaceSelection(), 0.01, member_seconds, 50)) == {Place.BOTH, place}
+
+
+def test_one_disturbed_trial_does_not_decide():
+    selection = PlaceSelection()
+    for member_seconds in (0.001, 0.001, 1.0):
+        assert selection.choose() is Place.BOTH
+        selection.record(0.01, member_seconds)
+    assert selection.choose() is Place.MEMBER
+
+
+def test_choice_follows_a_lasting_change():
+    selection = PlaceSelection()
+    count_places(selection, 0.01, 0.005, 100)
+    count_places(selection, 0.01, 0.02, 1000)
+    assert Place.MEMBER not in count_places(selection, 0.01, 0.02, 1000)
+
+
+def test_samples_never_end_and_add_little_to_the_faster_place():
+    generator = random.Random(0)
+    for _ in range(20):
+        own_seconds, member_seconds = (10 ** generator.uniform(-3, -1.7) for _ in range(2))
+        selection = PlaceSelection()
+        count_places(selection, own_seconds, member_seconds, 3)
+        places = count_places(selection, own_seconds, member_seconds, 10_000)
+        added_seconds = places[Place.BOTH] * max(own_seconds, member_seconds)
+        assert 0 < added_seconds < 0.011 * 10_000 * min(own_seconds, member_seconds)
