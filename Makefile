@@ -35,8 +35,8 @@ SLOW_PARTS := nodes cluster integrations runtime toolkit
 SLOW_nodes := tests/cluster/machines
 SLOW_cluster := $(wildcard tests/cluster/test_*.py)
 SLOW_integrations := tests/integration/integrations
-SLOW_runtime := $(addprefix tests/integration/,gateway members partition pipeline serve span) $(wildcard tests/integration/test_*.py)
-INTEGRATION_FOLDERS := $(patsubst %/,%,$(sort $(dir $(wildcard tests/integration/*/test_*.py))))
+SLOW_runtime := tests/integration/runtime $(wildcard tests/integration/test_*.py)
+INTEGRATION_FOLDERS := $(filter-out %/__pycache__,$(patsubst %/,%,$(filter %/,$(wildcard tests/integration/*/))))
 SLOW_toolkit := $(filter-out $(SLOW_integrations) $(SLOW_runtime),$(INTEGRATION_FOLDERS)) tests/smoke tests/unit
 COMPATIBILITY_WORKERS ?= 2
 # The files of test-compatibility and test-pooled: all, selected (by CI, for this commit) or left-out.

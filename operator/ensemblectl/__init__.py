@@ -9,7 +9,12 @@ if TYPE_CHECKING:
     from ensemblectl.running.inference import Ensemble, Explanations
     from ensemblectl.saving.api import SaveReport, save
 else:
-    _MODULES = {"Ensemble": "inference", "Explanations": "inference", "SaveReport": "saving.api", "save": "saving.api"}
+    _MODULES = {
+        "Ensemble": "running.inference",
+        "Explanations": "running.inference",
+        "SaveReport": "saving.api",
+        "save": "saving.api",
+    }
 
     def __getattr__(name: str) -> object:
         # Every command imports this package, and most do not need the API.

@@ -1,6 +1,6 @@
 """The chart's GPU test on a real API server and scheduler, with the hook's environment and its ServiceAccount.
 
-No kubelet runs here, so the tests end the GPU pods and supply their logs. `unit/toolkit/cli/test_doctor_serving.py` runs the
+No kubelet runs here, so the tests end the GPU pods and supply their logs. `test_doctor_serving.py` runs the
 command of those pods.
 """
 

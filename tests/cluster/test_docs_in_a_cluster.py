@@ -24,7 +24,7 @@ NOT_RUN = {
     "helm test ensembles --namespace ensembles": "needs nodes: machines/test_helm_test.py",
     "helm test ensembles --namespace ensembles --logs --timeout 20m": "needs nodes: machines/test_helm_test.py",
     "helm install ... --take-ownership --force-conflicts": "every install here adds these flags",
-    "kubectl exec POD -- ensemble-runtime doctor": "needs a pod; unit/toolkit/cli/test_doctor.py runs the inner command",
+    "kubectl exec POD -- ensemble-runtime doctor": "needs a pod; test_doctor.py runs the inner command",
 }
 """Complete commands that are not run here, and why."""
 CHANGES = {"apply", "delete", "patch"}

@@ -11,7 +11,7 @@ import yaml
 from support.testbed.controlplane import ControlPlane
 
 pytestmark = pytest.mark.timeout(300)  # the first test starts the control plane
-GOLDEN = sorted((Path(__file__).parents[1] / "unit" / "manifests" / "golden").glob("*.yaml"))
+GOLDEN = sorted((Path(__file__).parents[1] / "unit" / "operator" / "manifests" / "golden").glob("*.yaml"))
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""A mixed, full and partly broken fleet on a real control plane. tests/unit/operator/controller/fleet has more situations."""
+"""A mixed, full and partly broken fleet on a real control plane. The simulated fleet has more situations."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from tritonclient.utils import InferenceServerException
 from ensemble_runtime.config import Device, PartitionObjective
 from ensemble_runtime.models.devices import nvidia
 
-_PATH = Path(__file__).parents[1] / "integration" / "serve" / "conftest.py"
+_PATH = Path(__file__).parents[1] / "integration" / "runtime" / "server" / "serve" / "conftest.py"
 _SPEC = importlib.util.spec_from_file_location("serve_conftest", _PATH)
 assert _SPEC is not None and _SPEC.loader is not None
 _SERVE = importlib.util.module_from_spec(_SPEC)

@@ -20,7 +20,7 @@ POLARS = "polars==2.2.0"
 SHAP = "shap==0.51.0"
 AZURITE = "azurite@3.35.0"
 PERF_ANALYZER = "perf-analyzer==2.60.0"
-_GRPC_CLIENTS = Path(__file__).parents[1] / "integration" / "gateway" / "clients"
+_GRPC_CLIENTS = Path(__file__).parents[1] / "integration" / "runtime" / "server" / "gateway" / "clients"
 _PERF_ANALYZER_PLATFORM = "manylinux_2_38_x86_64"
 _PERF_ANALYZER_LIBRARIES = ("sysroot_linux-64=2.39", "libstdcxx", "libgcc")
 """The wheel needs a newer glibc than Debian 12 has, so it runs on conda-forge's."""

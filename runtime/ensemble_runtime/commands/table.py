@@ -54,78 +54,96 @@ _SIDECAR_OPTIONS = (
 _POD_OPTIONS = (CACHE, _PINS, _TERMINATION_MESSAGE)
 _PROFILER = ("ensemble_runtime.commands.profiling.profiler",)
 
-# Each entry has the name, the help and the handler on its first line, and the request and the result on its second.
+# Each entry has one line for its name and help, one for its handler, and one for its request, result and options.
 # fmt: off
 SERVE = Command(
-    "serve", "serve a runtime configuration until stopped", "ensemble_runtime.commands.serve:serve_config",
+    "serve", "serve a runtime configuration until stopped",
+    "ensemble_runtime.commands.serve:serve_config",
     RuntimeConfig, NoneType, (CACHE, _FETCHED, _UPDATES, _TERMINATION_MESSAGE), forks=True,
 )
 FETCH: Command[FetchRequest, FetchedFile | FetchProgress] = Command(
-    "fetch", "download models", "ensemble_runtime.commands.handlers:fetch_members",
+    "fetch", "download models",
+    "ensemble_runtime.commands.handlers:fetch_members",
     FetchRequest, FetchedFile | FetchProgress, (CACHE, _CACHE_MIB, _MISSING, _PINS), emits=True,
 )
 FETCH_UPDATES = Command(
-    "fetch-updates", "download a server's new models", "ensemble_runtime.server.supervise.download_sidecar:serve_downloads",
+    "fetch-updates", "download a server's new models",
+    "ensemble_runtime.server.supervise.download_sidecar:serve_downloads",
     RuntimeConfig, NoneType, (CACHE, *_SIDECAR_OPTIONS),
 )
 UPLOAD = Command(
-    "upload", "keep moving prediction logs to an object store", "ensemble_runtime.data.storage.upload:upload_until_stopped",
+    "upload", "keep moving prediction logs to an object store",
+    "ensemble_runtime.data.storage.upload:upload_until_stopped",
     NoneType, NoneType, (Option("spool", metavar="DIRECTORY", type=Path), Option("uri", metavar="URI")),
 )
 PROFILE: Command[profiling.ProfileRequest, MemberRecord | ProfilingProgress] = Command(
-    "profile", "profile members on devices", "ensemble_runtime.commands.handlers:profile_members",
+    "profile", "profile members on devices",
+    "ensemble_runtime.commands.handlers:profile_members",
     profiling.ProfileRequest, MemberRecord | ProfilingProgress, _POD_OPTIONS, forks=True, preload=_PROFILER,
 )
 PROFILE_TRANSFORMS = Command(
-    "profile-transforms", "profile transforms", "ensemble_runtime.commands.handlers:profile_chain",
+    "profile-transforms", "profile transforms",
+    "ensemble_runtime.commands.handlers:profile_chain",
     TransformProfileRequest, TransformRecord, _POD_OPTIONS, forks=True,
 )
 CHECK = Command(
-    "check", "validate members against a manifest", "ensemble_runtime.commands.handlers:check_members",
+    "check", "validate members against a manifest",
+    "ensemble_runtime.commands.handlers:check_members",
     profiling.CheckRequest, profiling.CheckResult, (CACHE,), forks=True, preload=_PROFILER,
 )
 LENGTHS = Command(
-    "lengths", "find the maximum input length of members", "ensemble_runtime.commands.handlers:find_lengths",
+    "lengths", "find the maximum input length of members",
+    "ensemble_runtime.commands.handlers:find_lengths",
     profiling.DeviceRequest, profiling.MemberLengths, (CACHE,), forks=True,
 )
 INTERFERENCE = Command(
-    "interference", "time pairs of members on a device", "ensemble_runtime.commands.profiling.interference:measure_interference",
+    "interference", "time pairs of members on a device",
+    "ensemble_runtime.commands.profiling.interference:measure_interference",
     profiling.PairsRequest, profiling.Interference, (CACHE,), forks=True,
 )
 PARTITION: Command[profiling.PartitionRequest, PartitionReport | PartitionProgress] = Command(
-    "partition", "partition a model over two devices", "ensemble_runtime.commands.handlers:partition_member",
+    "partition", "partition a model over two devices",
+    "ensemble_runtime.commands.handlers:partition_member",
     profiling.PartitionRequest, PartitionReport | PartitionProgress, _POD_OPTIONS, forks=True, emits=True,
 )
 SPLIT = Command(
-    "split", "write the rows that transforms make of items", "ensemble_runtime.commands.split:write_rows",
+    "split", "write the rows that transforms make of items",
+    "ensemble_runtime.commands.split:write_rows",
     SplitRequest, SplitRows, (CACHE,),
 )
 REPLAY = Command(
-    "replay", "run the transforms on stored requests", "ensemble_runtime.commands.replay:replay_requests",
+    "replay", "run the transforms on stored requests",
+    "ensemble_runtime.commands.replay:replay_requests",
     ReplayRequest, StepMismatch, (CACHE,),
 )
 FRAMES = Command(
-    "frames", "run a vectorized function on tables", "ensemble_runtime.commands.frames:serve_frames",
+    "frames", "run a vectorized function on tables",
+    "ensemble_runtime.commands.frames:serve_frames",
     FramesRequest, NoneType, (CACHE,), forks=True,
 )
 DOCTOR = Command(
-    "doctor", "check this machine", "ensemble_runtime.commands.doctor.machine:check_machine",
+    "doctor", "check this machine",
+    "ensemble_runtime.commands.doctor.machine:check_machine",
     NoneType, Finding, (_SHARED_BYTES,),
 )
 PROBE = Command(
-    "probe", "check that a framework can compute on a GPU", "ensemble_runtime.commands.doctor.machine:probe_gpu",
+    "probe", "check that a framework can compute on a GPU",
+    "ensemble_runtime.commands.doctor.machine:probe_gpu",
     NoneType, Finding, (Option("framework", choices=FRAMEWORKS), Option("uuid", metavar="UUID")),
 )
 ENGINES: Command[profiling.EngineCheckRequest, Finding | profiling.StartedCheck] = Command(
-    "engines", "compare each engine with the reference model", "ensemble_runtime.commands.doctor.engine_check:check_engines",
+    "engines", "compare each engine with the reference model",
+    "ensemble_runtime.commands.doctor.engine_check:check_engines",
     profiling.EngineCheckRequest, Finding | profiling.StartedCheck, (CACHE,), forks=True,
 )
 BUILTIN_ENSEMBLE = Command(
-    "builtin-ensemble", "write a small ensemble", "ensemble_runtime.commands.doctor.builtin_ensemble:write_ensemble",
+    "builtin-ensemble", "write a small ensemble",
+    "ensemble_runtime.commands.doctor.builtin_ensemble:write_ensemble",
     profiling.BuiltinEnsembleRequest, profiling.BuiltinEnsemble,
 )
 DEVICES = Command(
-    "devices", "print this machine's devices", "ensemble_runtime.commands.handlers:list_devices",
+    "devices", "print this machine's devices",
+    "ensemble_runtime.commands.handlers:list_devices",
     NoneType, list[Device], (_CORES,),
 )
 # fmt: on

@@ -1,6 +1,9 @@
 """`RuntimeConfig` and its parts: the contract between the operator, which writes it, and the runtime.
 
-This package imports neither numpy, torch nor aiohttp, so that the operator can use it.
+- The operator imports this package, so it imports neither NumPy nor a model library.
+- A new field is optional and left out while it is unset, so that an upgrade changes no revision hash.
+
+It may import `util` and `migrations`.
 """
 
 from ensemble_runtime.config.base import (

@@ -7,14 +7,27 @@ import pickle
 from pathlib import Path
 from typing import Any
 
-_FUNCTIONS = "ensemble_runtime.functions"
+_OLD_FUNCTIONS = "ensemble_runtime.functions"
+_FUNCTIONS = "ensemble_runtime.programs.functions"
 _WHOLE_FUNCTION = "ensemble_runtime.migrations.whole_function"
 
 MOVED_NAMES: dict[str, str] = {
-    f"{_FUNCTIONS}.predict.proxies:bind_method": f"{_FUNCTIONS}.predict.methods:bind_method",
-    f"{_FUNCTIONS}.predict.whole:WholeFunction": f"{_WHOLE_FUNCTION}:WholeFunction",
-    f"{_FUNCTIONS}.predict.whole:_File": f"{_WHOLE_FUNCTION}:_File",
-    f"{_FUNCTIONS}.predict.whole:call_whole": f"{_WHOLE_FUNCTION}:call_whole",
+    "ensemble_runtime.devices.captured_models": "ensemble_runtime.models.devices.captured_models",
+    f"{_OLD_FUNCTIONS}.adapters": f"{_FUNCTIONS}.adapters",
+    f"{_OLD_FUNCTIONS}.archive": f"{_FUNCTIONS}.archive",
+    f"{_OLD_FUNCTIONS}.captured_files": f"{_FUNCTIONS}.captured_files",
+    f"{_OLD_FUNCTIONS}.keras_models": f"{_FUNCTIONS}.keras_models",
+    f"{_OLD_FUNCTIONS}.member": f"{_FUNCTIONS}.member",
+    f"{_OLD_FUNCTIONS}.polars_frames": f"{_FUNCTIONS}.polars_frames",
+    f"{_OLD_FUNCTIONS}.predict.methods": f"{_FUNCTIONS}.predict.methods",
+    f"{_OLD_FUNCTIONS}.predict.whole": f"{_FUNCTIONS}.predict.whole",
+    f"{_OLD_FUNCTIONS}.project.entry": f"{_FUNCTIONS}.project.entry",
+    f"{_OLD_FUNCTIONS}.signatures": f"{_FUNCTIONS}.signatures",
+    f"{_OLD_FUNCTIONS}.torch_member": f"{_FUNCTIONS}.torch_member",
+    f"{_OLD_FUNCTIONS}.predict.proxies:bind_method": f"{_FUNCTIONS}.predict.methods:bind_method",
+    f"{_OLD_FUNCTIONS}.predict.whole:WholeFunction": f"{_WHOLE_FUNCTION}:WholeFunction",
+    f"{_OLD_FUNCTIONS}.predict.whole:_File": f"{_WHOLE_FUNCTION}:_File",
+    f"{_OLD_FUNCTIONS}.predict.whole:call_whole": f"{_WHOLE_FUNCTION}:call_whole",
 }
 """The current place of each stored name. An entry maps ``MODULE:NAME``, or else all other names of a ``MODULE``."""
 

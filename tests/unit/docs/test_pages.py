@@ -18,7 +18,7 @@ DOCS = ROOT / "docs"
 
 def test_every_metric_is_explained() -> None:
     page = (DOCS / "reference/metrics.md").read_text()
-    source = (ROOT / "runtime" / "ensemble_runtime" / "gateway" / "telemetry" / "prometheus.py").read_text()
+    source = (ROOT / "runtime" / "ensemble_runtime" / "server" / "gateway" / "telemetry" / "prometheus.py").read_text()
     names = set(re.findall(r'"(ensemble_\w+[a-z])"', source))
     assert len(names) > 15
     assert not {name for name in names if name not in page}
@@ -41,7 +41,9 @@ def test_every_status_code_is_explained() -> None:
     explained = {
         code for row in re.findall(r"^\| (\d{3}(?:, \d{3})*) \|", page, re.MULTILINE) for code in row.split(", ")
     }
-    sources = [path.read_text() for path in (ROOT / "runtime" / "ensemble_runtime" / "gateway").rglob("*.py")]
+    sources = [
+        path.read_text() for path in (ROOT / "runtime" / "ensemble_runtime" / "server" / "gateway").rglob("*.py")
+    ]
     given = {
         code
         for text in sources

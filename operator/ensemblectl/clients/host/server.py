@@ -1,4 +1,4 @@
-"""The host's process: `python -m ensemblectl.clients.host.server [MODULE...]`, with the client's socket as its standard input.
+"""The host's process. Its arguments are modules to import, and its standard input is the client's socket.
 
 It imports the modules before it reads the first request.
 """

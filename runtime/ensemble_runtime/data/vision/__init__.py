@@ -1,1 +1,1 @@
-"""Images and boxes."""
+"""The pixels of images, and boxes."""

@@ -157,7 +157,7 @@ def _living(process: psutil.Process) -> bool:
 def fork_server() -> Any:
     """Return a fork server that has imported the pipeline but not the tests or torch."""
     context = multiprocessing.get_context("forkserver")
-    runtime = ["supervise.supervisor", "dispatch.transforms.pipeline", "backends.onnx.model"]
+    runtime = ["server.supervise.supervisor", "server.dispatch.transforms.pipeline", "models.backends.onnx.model"]
     context.set_forkserver_preload(["uvloop", "pytest", *(f"ensemble_runtime.{module}" for module in runtime)])
     return context
 

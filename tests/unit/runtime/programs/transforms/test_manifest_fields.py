@@ -103,7 +103,11 @@ def test_shadow_changes_in_place_unless_a_transform_knows_the_members(is_batched
 
 @pytest.mark.lengthy
 def test_a_server_imports_the_stage_only_if_it_has_transforms() -> None:
-    script = "import sys, ensemble_runtime.server.gateway.server, ensemble_runtime.server.supervise.supervisor; print(*sys.modules)"
+    script = (
+        "import sys, ensemble_runtime.server.gateway.server\n"
+        "import ensemble_runtime.server.supervise.supervisor\n"
+        "print(*sys.modules)"
+    )
     modules = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout.split()
     prefixes = (
         "ensemble_runtime.server.dispatch.transforms",

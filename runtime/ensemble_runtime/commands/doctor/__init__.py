@@ -1,0 +1,1 @@
+"""The subcommands behind `ensemblectl doctor`, which check this machine, its GPUs and its engines."""

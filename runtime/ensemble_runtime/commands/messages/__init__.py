@@ -1,0 +1,1 @@
+"""The requests and results of the subcommands. The toolkit imports them, so they must not import NumPy."""

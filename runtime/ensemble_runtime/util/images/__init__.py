@@ -1,0 +1,1 @@
+"""The headers, formats and layouts of images. They need no pixels, so the configuration can use them."""
