@@ -20,9 +20,7 @@ import numpy as np
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.sharding import shard_summed_members
-from ensemble_runtime.server.dispatch.collection_limits import MemberLimits
-from ensemble_runtime.server.dispatch.collector import CollectionLimits
-from ensemble_runtime.server.dispatch.holding import HeldRequests
+from ensemble_runtime.server.dispatch.collector import CollectionLimits, HeldRequests, MemberLimits
 from ensemble_runtime.server.dispatch.leases import (
     ENDED,
     UNSENT,

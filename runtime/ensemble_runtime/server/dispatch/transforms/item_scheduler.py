@@ -1,28 +1,28 @@
-"""Schedules the items of a gateway's requests on its transform workers. An item whose worker dies runs again."""
+"""Schedules the items of a gateway's requests on its transform workers.
+
+A worker holds the items of several clients, so nobody knows which one has crashed it. Each runs again with a worker to
+itself, and is rejected only if it crashes that one too.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
 from ensemble_runtime.config.transforms.spec import (
     get_memory_budget,
 )
-from ensemble_runtime.server.dispatch.collector import TIMER_RESOLUTION_SECONDS
-from ensemble_runtime.server.dispatch.leases import RowLease
-from ensemble_runtime.server.dispatch.port import Outcome, Pipeline, RequestOptions, Verdict
-from ensemble_runtime.server.dispatch.transforms.admission import MemoryAdmission
-from ensemble_runtime.server.dispatch.transforms.batching import JobBatcher
+from ensemble_runtime.server.dispatch.port import Outcome, Verdict
+from ensemble_runtime.server.dispatch.transforms.batching import count_merged_rows
 from ensemble_runtime.server.dispatch.transforms.chunks import (
     describe_start,
     read_result,
 )
-from ensemble_runtime.server.dispatch.transforms.leases import ItemLease, TaskResult
-from ensemble_runtime.server.dispatch.transforms.merging import copy_share, count_merged_rows, group_requests
+from ensemble_runtime.server.dispatch.transforms.item_queues import MemoryAdmission, TaskQueue
+from ensemble_runtime.server.dispatch.transforms.leases import TaskResult
 from ensemble_runtime.server.dispatch.transforms.scheduler import TaskScheduler
-from ensemble_runtime.server.dispatch.transforms.task_queue import TaskQueue
 from ensemble_runtime.server.dispatch.transforms.tasks import Chunk, Job, Task, TaskState, WorkerConnection
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.transform_channel import (
@@ -48,11 +48,11 @@ class ItemScheduler(TaskScheduler):
     ) -> None:
         super().__init__(arena, loop, max_rows, max_result_bytes, gateway)
         config = arena.config
-        self._queue = TaskQueue()
+        self._task_queue = TaskQueue(self._queue)
+        self._max_rows = max_rows
         self._max_merged_rows = count_merged_rows(config, self.slice_rows)
         budget_bytes = get_memory_budget(config.transforms or ())
         self._admission = None if budget_bytes is None else MemoryAdmission(budget_bytes)
-        self._batcher = JobBatcher(arena, max_rows) if self._is_batched else None
 
     def share_memory_budget(self, other: TaskScheduler) -> None:
         """See `TaskScheduler.share_memory_budget`."""
@@ -63,20 +63,7 @@ class ItemScheduler(TaskScheduler):
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
-    def submit(
-        self,
-        lease: ItemLease,
-        pipeline: Pipeline[RowLease],
-        options: RequestOptions,
-        done: Callable[[Outcome], None],
-        wanted: frozenset[str],
-        before_submit: Callable[[RowLease], None],
-    ) -> None:
-        """See `TaskScheduler.submit`."""
-        job = Job(lease, pipeline, options, done, self._loop.time() - options.age, wanted, before_submit)
-        timeout = options.timeout or pipeline.config.serving.timeout_ms / 1000
-        job.timer = self._loop.call_later(max(0.0, timeout - options.age), self._expire, job)
-        self.jobs[lease] = job
+    def _add_job(self, job: Job) -> None:
         if self._is_batched:
             self._queue.add(job)  # if it is merged, it needs no task of its own
         elif self._admission is None:
@@ -86,75 +73,19 @@ class ItemScheduler(TaskScheduler):
         else:
             self._create_tasks(job)
             self._admission.add_tasks(job.tasks)
-        self._request_step()
-
-    def _expire(self, job: Job, *, is_final: bool = False) -> None:
-        is_predicting = any(task.is_predicting for task in (job.merged_job or job).tasks)
-        if is_predicting and not is_final:
-            job.timer = self._loop.call_later(self.MEMBER_TIMEOUT_GRACE, partial(self._expire, job, is_final=True))
-            return
-        message = f"the transforms had merged {job.lease.progress:.0%} of the rows"
-        self._end_job(job, Outcome(Verdict.TIMED_OUT, {}, message=message))
 
     def _remove_job(self, job: Job) -> None:
-        self.jobs.pop(job.lease, None)  # a merged job is no request
-        self._leave_merged_job(job)
-        self._queue.remove(job)
-        if self._batcher is not None:
-            self._batcher.record_end(job, len(self.jobs), self._loop.time())
-        if job.timer is not None:
-            job.timer.cancel()
         for task in job.tasks:
             if task.state is not TaskState.ENDED:
                 self._abandon_task(task)
-        # Without these cycles, large inputs are freed at once, and not by the garbage collector.
-        job.timer = None
-        job.tasks = []
-        job.unstarted.clear()
+        super()._remove_job(job)
         self._request_step()
 
-    # -- merged requests -----------------------------------------------------------------------------------------------
+    def _list_awaited_tasks(self, job: Job) -> Sequence[Task]:
+        return (job.merged_job or job).tasks
 
-    def _merge_requests(self, jobs: Sequence[Job]) -> Job:
-        """Return one job that stands for several requests."""
-        oldest = min(jobs, key=lambda job: job.arrival)
-        requests = {}
-        rows = 0
-        for job in jobs:
-            requests[job] = rows
-            rows += job.lease.rows
-        lease = ItemLease.merge([job.lease for job in jobs])
-        done = partial(self._end_merged_requests, requests, lease)
-        merged = Job(lease, oldest.pipeline, oldest.options, done, oldest.arrival, oldest.wanted, oldest.before_submit)
-        merged.requests = requests
-        for job in jobs:
-            job.merged_job = merged
-        return merged
-
-    def _end_merged_requests(self, requests: dict[Job, int], merged: ItemLease, outcome: Outcome) -> None:
-        for job in requests:
-            job.merged_job = None
-        now = self._loop.time()
-        for job, first in requests.items():
-            if job.lease not in self.jobs:  # the response to an earlier one has cancelled it
-                continue
-            if outcome.answered:
-                copy_share(merged, first, job.lease)
-                self._end_job(job, outcome)
-                continue
-            if outcome.verdict is Verdict.TIMED_OUT and job.is_due(now + TIMER_RESOLUTION_SECONDS):
-                self._end_job(job, outcome)
-            else:
-                job.runs_alone = True
-                self._queue.add(job)
-
-    def _leave_merged_job(self, job: Job) -> None:
-        merged, job.merged_job = job.merged_job, None
-        if merged is None:
-            return
-        del merged.requests[job]
-        if not merged.requests:
-            self._remove_job(merged)
+    def _describe_timeout(self, job: Job) -> str:
+        return f"the transforms had merged {job.lease.progress:.0%} of the rows"
 
     # -- tasks ---------------------------------------------------------------------------------------------------------
 
@@ -247,38 +178,31 @@ class ItemScheduler(TaskScheduler):
             self._queue.add(task.job)
 
     def _start_queued_tasks(self) -> None:
-        if self._queue.is_empty:
+        if self._task_queue.is_empty:
             return
-        retries, workers = self._queue.assign_retries(self._workers)
+        retries, workers = self._task_queue.assign_retries(self._workers)
         for task, worker in retries:
             self._start_task(task, worker)
-        if self._batcher is not None:
-            self._start_batches(self._batcher, [worker for worker in workers if not worker.is_preprocessing])
+        if self._is_batched:
+            self._start_batches([worker for worker in workers if not worker.is_preprocessing])
             return
-        for task, worker in self._queue.assign(workers):
+        for task, worker in self._task_queue.assign(workers):
             self._start_task(task, worker)
 
-    def _start_batches(self, batcher: JobBatcher, idle_workers: list[WorkerConnection]) -> None:
+    def _start_batches(self, idle_workers: list[WorkerConnection]) -> None:
         """Give each idle worker a batch, as long as one is due."""
-        self._cancel_collection_timer()
-        now = self._loop.time()
-        while idle_workers:
-            queued = list(self._queue)
-            if not queued:
+        while idle_workers and not self._queue.is_empty:
+            batch = self._batcher.choose_batch(list(self._queue), len(idle_workers), self._max_rows)
+            if not batch:
                 return
-            start_time, batch = batcher.plan_batch(queued, len(idle_workers), now)
-            if start_time - now >= TIMER_RESOLUTION_SECONDS:
-                self._start_collection_timer(start_time - now)
-                return
-            batcher.record_start(batch)
+            self._batcher.record_start(batch)
             self._start_batch(batch, idle_workers.pop(0))
 
     def _start_batch(self, batch: Sequence[Job], worker: WorkerConnection) -> None:
         for job in batch:
             self._queue.remove(job)
         has_stopped_merging = self._table.has_stopped_merging[self._table.find_set(worker.worker)]
-        for group in group_requests(batch, 0 if has_stopped_merging else self._max_merged_rows):
-            job = group[0] if len(group) == 1 else self._merge_requests(group)
+        for job in self._batcher.merge_batch(batch, 0 if has_stopped_merging else self._max_merged_rows):
             if not job.tasks:
                 self._create_tasks(job)
             next_slice = job.tasks[len(job.lease.results)]
@@ -310,7 +234,7 @@ class ItemScheduler(TaskScheduler):
             task.drop_timer.cancel()
 
     def _retry_tasks(self, tasks: Sequence[Task], worker: WorkerConnection) -> None:
-        """Retry each task alone."""
+        """Give each task a worker to itself."""
         for task in tasks:
             if task.state is TaskState.ENDED:
                 continue
@@ -321,18 +245,16 @@ class ItemScheduler(TaskScheduler):
             task.state = TaskState.QUEUED
             self._set_progress(task, 0.0)
             if task.has_crashed:
-                self._handle_failed_retry(task, worker)
+                self._await_exit(worker, partial(self._handle_failed_retry, task))
             else:
                 task.has_crashed = True
-                self._queue.add_retry(task)
+                self._task_queue.add_retry(task)
 
-    def _handle_failed_retry(self, task: Task, worker: WorkerConnection) -> None:
+    def _handle_failed_retry(self, task: Task, was_killed: bool) -> None:
         """Blame a task that was alone in a worker that died, unless the worker was killed from outside."""
         if task.state is TaskState.ENDED:
             return
-        if not self._is_reaped(worker):
-            self._loop.call_later(self.REAP_POLL_SECONDS, self._handle_failed_retry, task, worker)
-        elif self._table.killed_pids[worker.worker] != worker.pid:
+        if not was_killed:
             message = "the item crashed a transform worker twice; it may be corrupt"
             self._fail_task(task, Outcome(Verdict.BAD_ITEM, {}, message=message))
         elif task.was_killed:
@@ -340,5 +262,5 @@ class ItemScheduler(TaskScheduler):
             self._fail_task(task, Outcome(Verdict.INTERRUPTED, {}, message=message))
         else:  # one signal may have reached both workers
             task.was_killed = True
-            self._queue.add_retry(task)
+            self._task_queue.add_retry(task)
             self._request_step()

@@ -1,7 +1,12 @@
-"""The items of one request and their results, in the gateway's own memory."""
+"""The items of one request and their results, in the gateway's own memory.
+
+An item may be a file of any size, and its rows are unknown until a worker has opened it. It therefore cannot be written
+into the arena as rows are. An `ItemLease` gives the parsers and the encoders the same interface as a lease of rows.
+"""
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -10,15 +15,49 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.models.combine.disagreement import SIGNALS
 from ensemble_runtime.programs.transforms.base import Array, Tensors, add_batch_axis, slice_rows, take_row
 from ensemble_runtime.programs.transforms.records import WHOLE_RESULT, measure_whole_result
 from ensemble_runtime.server.dispatch.leases import RowLease
-from ensemble_runtime.server.dispatch.transforms.item_format import InputShapes, ItemFormat
 from ensemble_runtime.server.shm.transform_channel import SIGNAL_PREFIX, Responded
 from ensemble_runtime.util.wire_elements import measure_elements
 
 _FILE_LENGTH = struct.Struct("<I")
+
+InputShapes = Sequence[tuple[int, ...] | None]
+"""For each input the shape of one item, or None if the items are files."""
+
+
+class ItemFormat:
+    """The memory layout of all leases of a dispatcher. It is derived once, because a spec's properties are slow."""
+
+    def __init__(self, signature: ItemSignature, *, is_batched: bool, task_items: int) -> None:
+        self.signature = signature
+        self.is_batched = is_batched
+        self.task_items = task_items
+        self._itemsizes = [spec.itemsize for spec in signature.inputs]
+        self._is_unpadded = [spec.is_unpadded for spec in signature.inputs]
+
+    def measure_inputs(self, items: int, shapes: InputShapes, sizes: Sequence[int]) -> list[int]:
+        """Return the bytes of each input of a request. `sizes` is read only for files and unpadded texts."""
+        measured = []
+        for index, shape in enumerate(shapes):
+            if shape is None or self._is_unpadded[index]:
+                measured.append(sizes[index])
+            else:
+                measured.append(items * math.prod(shape) * self._itemsizes[index])
+        return measured
+
+    def allocate(self, items: int, shapes: InputShapes, sizes: Sequence[int]) -> list[Array]:
+        """Return a flat array for each input, given the result of `measure_inputs`."""
+        inputs: list[Array] = []
+        for index, shape in enumerate(shapes):
+            if shape is not None and self._is_unpadded[index]:
+                inputs.append(np.empty(items * math.prod(shape), object))
+            else:
+                inputs.append(np.empty(sizes[index], np.uint8))
+        return inputs
 
 
 @dataclass(slots=True)

@@ -22,9 +22,8 @@ from ensemble_runtime.server.dispatch.port import (
     RequestTooLargeError,
 )
 from ensemble_runtime.server.dispatch.transforms.app_scheduler import AppScheduler
-from ensemble_runtime.server.dispatch.transforms.item_format import InputShapes, ItemFormat
 from ensemble_runtime.server.dispatch.transforms.item_scheduler import ItemScheduler
-from ensemble_runtime.server.dispatch.transforms.leases import ItemLease
+from ensemble_runtime.server.dispatch.transforms.leases import InputShapes, ItemFormat, ItemLease
 from ensemble_runtime.server.dispatch.transforms.record_scheduler import RecordScheduler
 from ensemble_runtime.server.dispatch.transforms.scheduler import TaskScheduler
 from ensemble_runtime.server.shm.arena import Arena

@@ -15,9 +15,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
-from dataclasses import replace
-from functools import lru_cache
+from collections.abc import Sequence
+from functools import lru_cache, partial
 from typing import Any
 
 from ensemble_runtime.config import RuntimeConfig
@@ -25,15 +24,16 @@ from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.models.combine.disagreement import SIGNAL_OUTPUTS
 from ensemble_runtime.programs.transforms.base import slice_rows
 from ensemble_runtime.programs.transforms.chain import count_rows
-from ensemble_runtime.server.dispatch.collection_limits import can_group_records, has_plain_requests
-from ensemble_runtime.server.dispatch.collector import TIMER_RESOLUTION_SECONDS, CollectionLimits, RequestCollector
-from ensemble_runtime.server.dispatch.leases import RowLease
-from ensemble_runtime.server.dispatch.port import Outcome, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.collector import (
+    TIMER_RESOLUTION_SECONDS,
+    can_group_records,
+)
+from ensemble_runtime.server.dispatch.port import Outcome, Verdict
+from ensemble_runtime.server.dispatch.transforms.batching import MAX_SHARING_REQUESTS, can_share_rows, get_merge_key
 from ensemble_runtime.server.dispatch.transforms.chunks import name_member_outputs, read_result
-from ensemble_runtime.server.dispatch.transforms.leases import ItemLease, TaskResult
-from ensemble_runtime.server.dispatch.transforms.merging import can_share_rows, get_merge_key
+from ensemble_runtime.server.dispatch.transforms.leases import TaskResult
 from ensemble_runtime.server.dispatch.transforms.scheduler import TaskScheduler
-from ensemble_runtime.server.dispatch.transforms.tasks import Chunk, Job, JobQueue, Task, WorkerConnection
+from ensemble_runtime.server.dispatch.transforms.tasks import Chunk, Job, Task, WorkerConnection
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.transform_channel import (
     Answered,
@@ -49,8 +49,6 @@ from ensemble_runtime.server.shm.transform_channel import (
     Run,
 )
 
-_WATCH_SECONDS = 0.01
-"""One timer watches all deadlines and workers, because a timer for each request costs more than passing it on."""
 _STALL_SECONDS = 0.1
 """The tasks behind one that runs this long go to other workers."""
 _HANG_GRACE_SECONDS = 0.25
@@ -58,7 +56,6 @@ _MIN_PAUSE_SECONDS = 2 * TIMER_RESOLUTION_SECONDS
 _MAX_PAUSE_SECONDS = 0.02
 _MIN_PAUSED_TASKS = 4
 _MAX_SHARING_BYTES = 2**16
-_MAX_COLLECTED_REQUESTS = 64
 _REQUEST_SHARE = 3 / 4
 """The share of the workers that one request may hold, so that its hanging records do not block all other clients."""
 
@@ -84,54 +81,30 @@ class RecordScheduler(TaskScheduler):
         config = arena.config
         options = find_functions_options(config)
         self._has_predict = options is not None and options.predict
-        self._queue = JobQueue()
         self._has_cells = not config.in_place
         self._compares_rows = True
         self._has_small_records = can_group_records(config)
-        self._collector = None if self._has_predict else _create_collector(config)
         self._unknown_categories = arena.gateway_tables.unknown_categories
         self._gateway = gateway
         self._latest_job: Job | None = None
-        self._is_watching = False
         self._weighted_config: RuntimeConfig | None = None
         self._weights: tuple[float, ...] = ()
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
-    def submit(
-        self,
-        lease: ItemLease,
-        pipeline: Pipeline[RowLease],
-        options: RequestOptions,
-        done: Callable[[Outcome], None],
-        wanted: frozenset[str],
-        before_submit: Callable[[RowLease], None],
-    ) -> None:
-        """See `TaskScheduler.submit`."""
-        job = Job(lease, pipeline, options, done, self._loop.time() - options.age, wanted, before_submit)
+    def _add_job(self, job: Job) -> None:
+        lease = job.lease
         if lease.body is None and self._is_batched and not lease.records:
             _add_slices(job)
         elif lease.body is None:
             _add_records(job)
-        self.jobs[lease] = job
         self._latest_job = job
         self._queue.add(job)
-        self._request_step()
-        if not self._is_watching:
-            self._is_watching = True
-            self._loop.call_later(_WATCH_SECONDS, self._watch)
 
     def _remove_job(self, job: Job) -> None:
-        del self.jobs[job.lease]
-        self._queue.remove(job)
-        if self._collector is not None:
-            self._collector.record_end(job, len(self.jobs), self._loop.time())
-            self._request_step()
+        super()._remove_job(job)
         if job is self._latest_job:
             self._latest_job = None
-        # Without these cycles, large inputs are freed at once, and not by the garbage collector.
-        job.tasks.clear()
-        job.unstarted.clear()
 
     def _has_ended(self, task: Task) -> bool:
         return task.job.lease not in self.jobs
@@ -155,7 +128,6 @@ class RecordScheduler(TaskScheduler):
             self._loop.call_later(seconds, worker.resume)
 
     def _start_queued_tasks(self) -> None:
-        self._cancel_collection_timer()
         if self._queue.is_empty or not self._workers:
             return
         table = self._table
@@ -193,35 +165,18 @@ class RecordScheduler(TaskScheduler):
 
     def _choose_sharing_jobs(self, worker: WorkerConnection, limit: int) -> list[Job]:
         """Return the requests whose next tasks run together. There are none while they wait for further ones."""
-        waiting = self._list_startable_jobs(worker, _MAX_COLLECTED_REQUESTS * len(self._workers))
+        waiting = self._list_startable_jobs(worker, MAX_SHARING_REQUESTS * len(self._workers))
         if not waiting or limit == 1 or not self._can_share(waiting[0]):
             return waiting[:1]
-        count = self._count_sharing_jobs(waiting, limit)
+        idle_workers = sum(not worker.tasks for worker in self._workers)
         key = _get_sharing_key(waiting[0])
         jobs = []
-        for job in waiting[:count]:
+        for job in self._batcher.choose_batch(waiting, idle_workers, limit):
             if not self._can_share(job) or _get_sharing_key(job) != key:  # it must not be overtaken
                 break
             jobs.append(job)
-        if self._collector is not None:
-            self._collector.record_start(jobs, len(jobs))
+        self._batcher.record_start(jobs)
         return jobs
-
-    def _count_sharing_jobs(self, waiting: Sequence[Job], limit: int) -> int:
-        collector = self._collector
-        # The server's own records are not part of the clients' traffic that the collector waits for.
-        is_urgent = any(job.options.priority or job.options.is_background or job.record_count for job in waiting)
-        if collector is None or is_urgent:
-            idle_workers = sum(not worker.tasks for worker in self._workers)
-            return min(limit, math.ceil(len(waiting) / idle_workers))
-
-        if collector.limits.large_batch_rows != limit:
-            collector.limits = replace(collector.limits, large_batch_rows=limit)
-        delay = collector.find_start_time(len(waiting), len(waiting), waiting[0].arrival) - self._loop.time()
-        if delay < TIMER_RESOLUTION_SECONDS:
-            return min(limit, collector.count_starting(len(waiting), len(waiting)))
-        self._start_collection_timer(delay + TIMER_RESOLUTION_SECONDS)
-        return 0
 
     def _can_share(self, job: Job) -> bool:
         is_small = self._has_small_records and job.lease.size <= _MAX_SHARING_BYTES * job.lease.rows
@@ -405,28 +360,21 @@ class RecordScheduler(TaskScheduler):
 
     # -- slow and lost workers -----------------------------------------------------------------------------------------
 
-    def _watch(self) -> None:
-        now = self._loop.time()
-        for job in [job for job in self.jobs.values() if job.is_due(now)]:
-            if job.lease in self.jobs:  # the response to an earlier one may have cancelled it
-                self._expire(job, now)
-        for worker in self._workers:
-            if worker.tasks:
-                self._watch_worker(worker, now)
-        self._is_watching = bool(self.jobs) or any(worker.tasks for worker in self._workers)
-        if self._is_watching:
-            self._loop.call_later(_WATCH_SECONDS, self._watch)
-
-    def _expire(self, job: Job, now: float) -> None:
+    def _list_awaited_tasks(self, job: Job) -> Sequence[Task]:
+        """Any task of a worker may make the call that they share."""
         callers = [*job.tasks]
         for task in job.tasks:
             callers += () if task.worker is None else task.worker.tasks.values()
-        is_predicting = any(task.is_predicting for task in callers)
-        if not is_predicting or job.is_due(now - self.MEMBER_TIMEOUT_GRACE):
-            self._end_job(job, Outcome(Verdict.TIMED_OUT, {}, message=self._describe_timeout(job)))
+        return callers
 
     def _describe_timeout(self, job: Job) -> str:
         return f"the function had finished {job.finished_items} of {job.lease.rows} records"
+
+    def _watch_workers(self, now: float) -> bool:
+        for worker in self._workers:
+            if worker.tasks:
+                self._watch_worker(worker, now)
+        return any(worker.tasks for worker in self._workers)
 
     def _watch_worker(self, worker: WorkerConnection, now: float) -> None:
         table = self._table
@@ -465,22 +413,21 @@ class RecordScheduler(TaskScheduler):
         for task in reversed(tasks):
             self._release_rows(task)
             task.row_signals.clear()
+            if self._has_ended(task):
+                continue
             if task not in started:
                 self._requeue(task)
             elif has_shared_call or (has_only_models and not task.job.runs_alone):
-                task.job.runs_alone = True
-                self._requeue(task)
+                task.job.unstarted.append(task)
+                self._batcher.retry_alone(task.job)
             else:
-                self._fail_crashed_task(task, worker)
+                self._await_exit(worker, partial(self._fail_crashed_task, task))
 
-    def _fail_crashed_task(self, task: Task, worker: WorkerConnection) -> None:
+    def _fail_crashed_task(self, task: Task, was_killed: bool) -> None:
         if self._has_ended(task):
             return
-        if not self._is_reaped(worker):
-            self._loop.call_later(self.REAP_POLL_SECONDS, self._fail_crashed_task, task, worker)
-            return
         item = task.first_item if task.count == 1 else None
-        if self._table.killed_pids[worker.worker] == worker.pid:
+        if was_killed:
             message = "a worker was killed while it ran the request, which may have taken effect"
             self._end_job(task.job, Outcome(Verdict.INTERRUPTED, {}, message=message, status=503))
         else:
@@ -516,13 +463,3 @@ def _add_slices(job: Job) -> None:
 
 def _get_sharing_key(job: Job) -> object:
     return get_merge_key(job), job.lease.writes_json
-
-
-def _create_collector(config: RuntimeConfig) -> RequestCollector | None:
-    """Return the collector of requests that share calls on the workers' own CPUs."""
-    if not has_plain_requests(config):
-        return None
-    # With fewer groups, a worker or a device would be idle while records wait.
-    groups = max(config.transform_worker_count, len(config.devices))
-    batches = math.ceil(groups / config.serving.gateway_count)
-    return RequestCollector(CollectionLimits(_MAX_COLLECTED_REQUESTS, batches=batches))

@@ -1,8 +1,8 @@
-"""What moves a gateway's requests through its transform workers: their connections, and the rows for the members.
+"""Moves a gateway's requests through its transform workers: their timeouts, the connections, and the members' rows.
 
 The gateway holds every lease, so deadlines, quorums, cascades and versions apply to rows as they do without
-transforms, and a worker that dies leaves nothing to repair in the arena. `shm.transform_channel` has the protocol. A
-subclass divides requests into tasks, and chooses their workers.
+transforms, and a worker that dies leaves nothing to repair in the arena. `shm.transform_channel` has the protocol, and
+`batching` decides which requests share a call. A subclass divides requests into tasks, and chooses their workers.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ from ensemble_runtime.programs.transforms.records import HttpStatusError
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.overtaking import LARGE_REQUEST_ROWS
 from ensemble_runtime.server.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.transforms.batching import RequestBatcher
 from ensemble_runtime.server.dispatch.transforms.chunks import (
+    RowWindow,
     copy_disagreement,
     copy_result,
     derive_row_options,
@@ -37,7 +39,6 @@ from ensemble_runtime.server.dispatch.transforms.chunks import (
 )
 from ensemble_runtime.server.dispatch.transforms.leases import ItemLease, TaskResult
 from ensemble_runtime.server.dispatch.transforms.tasks import Chunk, ChunkState, Job, Task, TaskState, WorkerConnection
-from ensemble_runtime.server.dispatch.transforms.window import RowWindow
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.transform_channel import (
     Fill,
@@ -52,6 +53,11 @@ logger = logging.getLogger(__name__)
 _CAPACITY_POLL_SECONDS = 0.005
 """The rows of cancelled requests become free without a callback."""
 _EXIT_POLL_SECONDS = 0.5
+_REAP_POLL_SECONDS = 0.02
+_WATCH_SECONDS = 0.01
+"""One timer watches all deadlines and workers, because a timer for each request costs more than passing it on."""
+_MEMBER_TIMEOUT_GRACE = 0.15
+"""The time that the row pipeline gets to report a timeout itself, with the names of the late members."""
 _VERDICTS: dict[type[EnsembleError], Verdict] = {
     InvalidItemError: Verdict.BAD_ITEM,
     ItemTooLargeError: Verdict.ITEM_TOO_LARGE,
@@ -61,17 +67,14 @@ _VERDICTS: dict[type[EnsembleError], Verdict] = {
 class TaskScheduler(ABC):
     """The state machine for one set of workers. All methods run on the gateway's event loop, and none blocks."""
 
-    MEMBER_TIMEOUT_GRACE = 0.15
-    """The time that the row pipeline gets to report a timeout itself, with the names of the late members."""
-    REAP_POLL_SECONDS = 0.02
-
     def __init__(
         self, arena: Arena, loop: asyncio.AbstractEventLoop, max_rows: int, max_result_bytes: int, gateway: int = 0
     ) -> None:
         """`max_result_bytes` limits the results of a request with several items."""
         config = arena.config
-        self.jobs: dict[ItemLease, Job] = {}
-        """The requests that have no outcome yet."""
+        self._batcher = RequestBatcher(arena, loop, self._request_step, self._end_job)
+        self.jobs = self._batcher.jobs
+        self._queue = self._batcher.queue
         self.current_pipeline: Pipeline[RowLease] | None = None
         """The row pipeline of the gateway's current version, whichever workers that has."""
         self._table = arena.transforms
@@ -92,7 +95,7 @@ class TaskScheduler(ABC):
         self._numbers = itertools.count(max(self._table.revoked_task) + 1)  # an earlier gateway may have revoked some
         self._is_step_due = False
         self._capacity_poll: asyncio.TimerHandle | None = None
-        self._collection_timer: asyncio.TimerHandle | None = None
+        self._is_watching = False
         loop.call_soon(self._close_exited_workers)
 
     def share_memory_budget(self, other: TaskScheduler) -> None:  # noqa: B027  # only items have one
@@ -100,7 +103,6 @@ class TaskScheduler(ABC):
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
-    @abstractmethod
     def submit(
         self,
         lease: ItemLease,
@@ -111,6 +113,17 @@ class TaskScheduler(ABC):
         before_submit: Callable[[RowLease], None],
     ) -> None:
         """Queue the items of a filled lease; see `Job` for the arguments."""
+        job = Job(lease, pipeline, options, done, self._loop.time() - options.age, wanted, before_submit)
+        self.jobs[lease] = job
+        self._add_job(job)
+        self._request_step()
+        if not self._is_watching:
+            self._is_watching = True
+            self._loop.call_later(_WATCH_SECONDS, self._watch)
+
+    @abstractmethod
+    def _add_job(self, job: Job) -> None:
+        """Divide a new request into tasks, and queue it."""
 
     def cancel(self, lease: ItemLease) -> None:
         """Abandon the work of a request, if it has no outcome yet."""
@@ -125,9 +138,14 @@ class TaskScheduler(ABC):
         except Exception:
             logger.exception("a response could not be delivered")
 
-    @abstractmethod
     def _remove_job(self, job: Job) -> None:
         """Forget a request that has ended."""
+        merged = self._batcher.remove(job)
+        if merged is not None:
+            self._remove_job(merged)
+        # Without these cycles, large inputs are freed at once, and not by the garbage collector.
+        job.tasks.clear()
+        job.unstarted.clear()
 
     @abstractmethod
     def _finish_task(self, task: Task, result: TaskResult) -> None:
@@ -141,6 +159,35 @@ class TaskScheduler(ABC):
     def _describe_large_results(self) -> Outcome:
         message = f"the results exceed {self._max_result_bytes >> 20} MiB; send fewer items in one request"
         return Outcome(Verdict.ITEM_TOO_LARGE, {}, message=message)
+
+    # -- timeouts ------------------------------------------------------------------------------------------------------
+
+    def _watch(self) -> None:
+        now = self._loop.time()
+        for job in [job for job in self.jobs.values() if job.is_due(now)]:
+            if job.lease in self.jobs:  # the response to an earlier one may have cancelled it
+                self._expire(job, now)
+        has_watched_workers = self._watch_workers(now)
+        self._is_watching = bool(self.jobs) or has_watched_workers
+        if self._is_watching:
+            self._loop.call_later(_WATCH_SECONDS, self._watch)
+
+    def _expire(self, job: Job, now: float) -> None:
+        is_predicting = any(task.is_predicting for task in self._list_awaited_tasks(job))
+        if not is_predicting or job.is_due(now - _MEMBER_TIMEOUT_GRACE):
+            self._end_job(job, Outcome(Verdict.TIMED_OUT, {}, message=self._describe_timeout(job)))
+
+    @abstractmethod
+    def _list_awaited_tasks(self, job: Job) -> Sequence[Task]:
+        """Return the tasks that may hold rows of a request."""
+
+    @abstractmethod
+    def _describe_timeout(self, job: Job) -> str:
+        """Return the message for a request that has timed out."""
+
+    def _watch_workers(self, now: float) -> bool:
+        """Check the progress of the workers, and return whether they need further checks."""
+        return False
 
     # -- the step that follows every event -----------------------------------------------------------------------------
 
@@ -169,16 +216,6 @@ class TaskScheduler(ABC):
     @abstractmethod
     def _start_queued_tasks(self) -> None:
         """Send tasks to the workers that can take some."""
-
-    def _start_collection_timer(self, seconds: float) -> None:
-        """Start the requests that wait for further ones after some time, unless a step does so before."""
-        self._cancel_collection_timer()
-        self._collection_timer = self._loop.call_later(seconds, self._request_step)
-
-    def _cancel_collection_timer(self) -> None:
-        if self._collection_timer is not None:
-            self._collection_timer.cancel()
-            self._collection_timer = None
 
     # -- rows ----------------------------------------------------------------------------------------------------------
 
@@ -331,6 +368,13 @@ class TaskScheduler(ABC):
     @abstractmethod
     def _retry_tasks(self, tasks: Sequence[Task], worker: WorkerConnection) -> None:
         """Queue or fail the tasks of a worker that has died."""
+
+    def _await_exit(self, worker: WorkerConnection, on_exit: Callable[[bool], None]) -> None:
+        """Call a function once it is known whether a lost worker was killed from outside, which is no task's fault."""
+        if self._is_reaped(worker):
+            on_exit(self._table.killed_pids[worker.worker] == worker.pid)
+        else:
+            self._loop.call_later(_REAP_POLL_SECONDS, self._await_exit, worker, on_exit)
 
     def _is_reaped(self, worker: WorkerConnection) -> bool:
         """Return whether the supervisor has recorded how a worker has ended."""

@@ -29,7 +29,7 @@ _MAX_UNREAD_BYTES = 2**16
 
 @dataclass(slots=True, eq=False)
 class Job:
-    """One submitted request, or several that have been merged; see `merging`."""
+    """One submitted request, or several that have been merged; see `batching`."""
 
     lease: ItemLease
     pipeline: Pipeline[RowLease]
@@ -48,7 +48,6 @@ class Job:
     """The outcomes of its rows so far, merged."""
     result_bytes: int = 0
     has_sent_rows: bool = False
-    timer: asyncio.TimerHandle | None = None
     requests: dict[Job, int] = field(default_factory=dict)
     """For a merged job: its requests that have no outcome yet, each with its first row."""
     merged_job: Job | None = None
@@ -165,7 +164,7 @@ class Task:
     """The worker that holds it."""
     state: TaskState = TaskState.QUEUED
     has_crashed: bool = False
-    """Whether a worker died while it had this task. The task is then retried alone."""
+    """Whether a worker died while it had this task. The task then gets a worker to itself."""
     was_killed: bool = False
     """Whether the worker of its first retry was killed from outside."""
     memory_bytes: int | None = None

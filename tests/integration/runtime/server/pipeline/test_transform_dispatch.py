@@ -226,7 +226,6 @@ async def cancel_and_expire(client: Any) -> None:
     await client.until(lambda: stage.count("items") > items)
     (job,) = client.dispatcher.schedulers[0].jobs.values()
     job.arrival -= client.config.serving.timeout_ms / 1000
-    client.dispatcher.schedulers[0]._expire(job)  # as its timer does
     outcome, _ = await request
     assert (outcome.verdict, outcome.missing) == (Verdict.TIMED_OUT, {})
     await stage.check(make_item(2), make_item(3), make_item(4))

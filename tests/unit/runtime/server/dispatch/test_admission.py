@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ensemble_runtime.server.dispatch.port import RequestOptions
-from ensemble_runtime.server.dispatch.transforms.admission import MemoryAdmission
+from ensemble_runtime.server.dispatch.transforms.item_queues import MemoryAdmission
 from ensemble_runtime.server.dispatch.transforms.tasks import Task, TaskState
 
 BUDGET = 100

@@ -2,95 +2,122 @@
 
 from __future__ import annotations
 
-import math
 import random
 from types import SimpleNamespace
 
 import pytest
 
 from ensemble_runtime.models.engines.call_cost import CallCost
-from ensemble_runtime.server.dispatch.collection_limits import derive_limits
 from ensemble_runtime.server.dispatch.collector import (
     MAX_WAIT_SECONDS,
     REFILL_SECONDS,
     CollectionLimits,
     RequestCollector,
+    derive_limits,
 )
 from ensemble_runtime.server.dispatch.port import RequestOptions
-from ensemble_runtime.server.dispatch.transforms.batching import JobBatcher, JobCollector
+from ensemble_runtime.server.dispatch.transforms.batching import RequestBatcher
 from ensemble_runtime.server.dispatch.transforms.tasks import Job
-from support.stepped_pipeline import make_config
+from support.stepped_pipeline import SteppedLoop, make_config
 
 LARGE_BATCH_ROWS = 64
 LIMITS = CollectionLimits(LARGE_BATCH_ROWS)
 PIPELINE = CallCost(fixed_seconds=0.015, row_seconds=2e-5)
 
 
+def create_collector(limits: CollectionLimits = LIMITS) -> tuple[RequestCollector, SteppedLoop, list[float]]:
+    """Return a collector, its event loop, and the times at which it has called its owner."""
+    loop = SteppedLoop()
+    wake_ups = []
+    return RequestCollector(loop, limits, lambda: wake_ups.append(loop.now)), loop, wake_ups
+
+
 def test_a_single_client_never_waits() -> None:
-    collector = RequestCollector(LIMITS)
-    for now in range(3):
-        assert collector.find_start_time(1, 1, now) <= now
-        collector.record_start([now], 1)
-        collector.record_end(now, 0, now + 1)
+    collector, loop, _ = create_collector()
+    for request in range(3):
+        assert collector.count_due(1, 1, loop.now) == 1
+        collector.record_start([request], 1)
+        loop.advance(1)
+        collector.record_end(request, 0)
 
 
 def test_concurrent_clients_come_to_share_one_batch() -> None:
-    collector = RequestCollector(LIMITS)
+    collector, loop, wake_ups = create_collector()
+    arrival = loop.now
     collector.record_start(["first"], 1)
-    assert collector.find_start_time(2, 2, 0.001) == 0.001 + MAX_WAIT_SECONDS
+    assert collector.count_due(2, 2, arrival) == 0
 
-    collector.record_end("first", 2, 0.02)
-    assert collector.find_start_time(2, 2, 0.001) == 0.02 + REFILL_SECONDS
-    assert collector.find_start_time(3, 3, 0.001) <= 0.021
-    assert collector.count_starting(3, 3) == 3
+    loop.advance(0.02)
+    collector.record_end("first", 2)
+    loop.advance(0)
+    assert wake_ups == [arrival + 0.02]
+    assert collector.count_due(2, 2, arrival) == 0
+    assert collector.count_due(3, 3, arrival) == 3
+    loop.advance(1)
+    assert len(wake_ups) == 1
+
+
+def test_client_that_has_left_delays_the_others_only_briefly() -> None:
+    collector, loop, wake_ups = create_collector()
+    arrival = loop.now
+    collector.record_start(["first"], 1)
+    collector.record_end("first", 2)
+    assert collector.count_due(2, 2, arrival) == 0
+
+    loop.advance(2 * REFILL_SECONDS)
+
+    assert wake_ups == [pytest.approx(arrival + REFILL_SECONDS)]
+    assert collector.count_due(2, 2, arrival) == 2
 
 
 def test_large_batch_does_not_wait() -> None:
-    collector = RequestCollector(LIMITS)
+    collector, loop, _ = create_collector()
     collector.record_start(["first"], 1)
-    assert collector.find_start_time(2, LARGE_BATCH_ROWS, 1) <= 1
+    assert collector.count_due(2, LARGE_BATCH_ROWS, loop.now) == 2
 
 
 def test_a_large_request_holds_no_other_back() -> None:
-    collector = RequestCollector(LIMITS)
+    collector, loop, _ = create_collector()
     collector.record_start(["large"], LARGE_BATCH_ROWS)
-    assert collector.find_start_time(1, 1, 1) <= 1
+    assert collector.count_due(1, 1, loop.now) == 1
 
 
 def test_requests_are_divided_among_the_batches_that_may_be_in_flight() -> None:
-    collector = RequestCollector(CollectionLimits(LARGE_BATCH_ROWS, batches=2))
-    assert collector.count_starting(40, 40) == 20
+    collector, loop, wake_ups = create_collector(CollectionLimits(LARGE_BATCH_ROWS, batches=2))
+    arrival = loop.now
+    assert collector.count_due(40, 40, arrival) == 20
     collector.record_start(range(20), 20)
-    assert collector.find_start_time(20, 20, 1) <= 1
-    assert collector.count_starting(20, 20) == 20
+    assert collector.count_due(20, 20, arrival) == 20
     collector.record_start(range(20, 40), 20)
-    assert collector.find_start_time(1, 1, 1) == 1 + MAX_WAIT_SECONDS
+    assert collector.count_due(1, 1, arrival) == 0
+    loop.advance(1)
+    assert wake_ups == [pytest.approx(arrival + MAX_WAIT_SECONDS)]
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_no_request_waits_longer_than_the_limit(seed: int) -> None:
     generator = random.Random(seed)
-    collector = RequestCollector(CollectionLimits(LARGE_BATCH_ROWS, batches=generator.randint(1, 3)))
+    loop = SteppedLoop()
     queued: dict[float, int] = {}
     running: list[float] = []
-    now = 0.0
+
+    def start_due_requests() -> None:
+        while queued and (count := collector.count_due(len(queued), sum(queued.values()), min(queued))):
+            started = list(queued)[:count]
+            collector.record_start(started, sum(queued.pop(arrival) for arrival in started))
+            running.extend(started)
+
+    limits = CollectionLimits(LARGE_BATCH_ROWS, batches=generator.randint(1, 3))
+    collector = RequestCollector(loop, limits, start_due_requests)
     for _ in range(500):
-        now += generator.expovariate(200)
+        loop.advance(generator.expovariate(200))
+        assert all(loop.now - arrival <= MAX_WAIT_SECONDS for arrival in queued)
         if running and generator.random() < 0.5:
             ended = running.pop(generator.randrange(len(running)))
-            collector.record_end(ended, len(queued) + len(running), now)
+            collector.record_end(ended, len(queued) + len(running))
         else:
-            queued[now] = generator.choice([1, 1, 5, 100])
-        while queued:
-            rows = sum(queued.values())
-            start_time = collector.find_start_time(len(queued), rows, min(queued))
-            assert start_time <= min(queued) + MAX_WAIT_SECONDS
-            if start_time > now:
-                break
-            started = list(queued)[: collector.count_starting(len(queued), rows)]
-            assert started
-            collector.record_start(started, sum(queued.pop(arrival) for arrival in started))
-            running += started
+            queued[loop.now] = generator.choice([1, 1, 5, 100])
+            start_due_requests()
 
 
 @pytest.mark.parametrize(
@@ -130,15 +157,16 @@ def test_call_cost_is_fitted_to_two_batch_sizes() -> None:
 
 def make_job(priority: int = 0, rows: int = 1) -> Job:
     lease = SimpleNamespace(rows=rows, task_items=1000, results={})
-    return Job(lease, None, RequestOptions(priority=priority), print, 1.0, frozenset(), print)
+    return Job(lease, None, RequestOptions(priority=priority), print, SteppedLoop().now, frozenset(), print)
 
 
-def describe_stage(*, is_expensive: bool = True) -> SimpleNamespace:
+def create_batcher(*, is_expensive: bool = True) -> RequestBatcher:
     options = SimpleNamespace(has_expensive_calls=is_expensive, collected_rows=16, is_batched=True)
-    transform = SimpleNamespace(parse_options=lambda: options)
+    transform = SimpleNamespace(type="Python", parse_options=lambda: options)
     config = make_config()
     serving = config.serving.model_copy(update={"transform_workers": 2})
-    return SimpleNamespace(config=config.model_copy(update={"transforms": (transform,), "serving": serving}))
+    config = config.model_copy(update={"transforms": (transform,), "serving": serving})
+    return RequestBatcher(SimpleNamespace(config=config), SteppedLoop(), print, print)
 
 
 @pytest.mark.parametrize(
@@ -153,15 +181,16 @@ def describe_stage(*, is_expensive: bool = True) -> SimpleNamespace:
     ],
 )
 def test_batch_takes_its_share_of_the_queue(is_expensive, rows, idle_workers, expected) -> None:
-    batcher = JobBatcher(describe_stage(is_expensive=is_expensive), max_rows=1500)
+    batcher = create_batcher(is_expensive=is_expensive)
     queued = [make_job(rows=count) for count in rows]
 
-    assert batcher.plan_batch(queued, idle_workers, 1.0) == (-math.inf, queued[:expected])
+    assert batcher.choose_batch(queued, idle_workers, max_rows=1500) == queued[:expected]
 
 
 def test_job_with_a_priority_starts_the_queued_ones() -> None:
-    collector = JobCollector(describe_stage())
-    collector.record_start([make_job()], 1)
+    batcher = create_batcher()
+    batcher.record_start([make_job()])
+    queued = [make_job(), make_job(priority=1)]
 
-    assert collector.schedule([make_job()], 1.0) == (1 + MAX_WAIT_SECONDS, 1)
-    assert collector.schedule([make_job(), make_job(priority=1)], 1.0) == (-math.inf, 2)
+    assert batcher.choose_batch(queued[:1], 1, max_rows=1500) == []
+    assert batcher.choose_batch(queued, 1, max_rows=1500) == queued

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
+from ensemble_runtime.server.dispatch.transforms.batching import copy_share
 from ensemble_runtime.server.dispatch.transforms.leases import ItemFormat, ItemLease, TaskResult
-from ensemble_runtime.server.dispatch.transforms.merging import copy_share
 
 REQUESTS = [[10, 11], [20], [30, 31, 32]]
 
