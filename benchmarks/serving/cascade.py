@@ -26,7 +26,7 @@ from benchmarks.harness.serving import runtime
 from benchmarks.serving.cascade_members import SIDE, Labels, Rows, convolutional, dense, digits, train
 from ensemble_runtime.config import Cascade, Combination, Datatype, Hosting, Rule, RuntimeConfig, SameAnswer, TensorSpec
 from ensemble_runtime.config.combination import default_stages
-from ensemble_runtime.models.evaluation.selection import MemberOutputs
+from ensemble_runtime.models.evaluation.selection import MemberPredictions
 from ensemblectl.checking.evaluate.cascade_fitting import CascadeFitter
 from ensemblectl.checking.evaluate.commands import EvaluatedMember
 from ensemblectl.checking.tuning.configurations import Configuration, Option
@@ -71,7 +71,7 @@ class Ensemble:
 
     paths: Sequence[Path]
     costs: Mapping[str, EvaluatedMember]
-    members: MemberOutputs
+    members: MemberPredictions
     labels: Labels
 
     @staticmethod
@@ -100,7 +100,7 @@ class Ensemble:
             for name, net in nets.items()
         }  # fmt: skip
         return Ensemble(
-            paths, costs, MemberOutputs(outputs, (1.0,) * len(paths), Combination(rule=Rule.SOFT_VOTE)), labels
+            paths, costs, MemberPredictions(outputs, (1.0,) * len(paths), Combination(rule=Rule.SOFT_VOTE)), labels
         )
 
     def always(self) -> Cascade:

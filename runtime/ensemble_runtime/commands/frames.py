@@ -29,14 +29,15 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.models.devices.binding import hide_gpus
 from ensemble_runtime.models.devices.threads import limit_program_threads
+from ensemble_runtime.programs.functions.inputs.sent_frames import build_column_frame
 from ensemble_runtime.programs.functions.lifetime import Lifetime
 from ensemble_runtime.programs.functions.predict.transform import PredictFunction
-from ensemble_runtime.programs.functions.result_writer import RecordResult
-from ensemble_runtime.programs.functions.row_order import PermutedRowsError
-from ensemble_runtime.programs.functions.sent_frames import build_column_frame
+from ensemble_runtime.programs.functions.results.row_order import PermutedRowsError
+from ensemble_runtime.programs.functions.results.writer import RecordResult
 from ensemble_runtime.programs.functions.transform import RecordFailure
 from ensemble_runtime.programs.transforms.base import Tensors
-from ensemble_runtime.programs.transforms.records import (
+from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
+from ensemble_runtime.programs.transforms.worker_interface import (
     WHOLE_RESULT,
     MemberCall,
     Members,
@@ -44,7 +45,6 @@ from ensemble_runtime.programs.transforms.records import (
     RunContext,
     join_whole_result,
 )
-from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
 from ensemble_runtime.programs.verification.transforms import check_transforms, is_checked_on_requests
 from ensemble_runtime.server.shm.transform_link import PENDING_WORK_SECONDS
 from ensemble_runtime.server.workers.transform.check_process import CheckProcess

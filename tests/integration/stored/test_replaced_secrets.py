@@ -11,7 +11,7 @@ FOLDER = Path(__file__).parents[2] / "unit" / "stored" / "ce7b9f9c" / "saved" / 
 LOAD = """
 import pathlib, sys
 from ensemble_runtime.programs.functions.project.loading import load_project
-from ensemble_runtime.programs.functions.surroundings import Surroundings
+from ensemble_runtime.programs.functions.process.surroundings import Surroundings
 
 load_project({"project": pathlib.Path(sys.argv[1])}, (), Surroundings())
 print(sys.modules["infer"].TOKEN, sys.modules["infer"].SCALE)

@@ -20,7 +20,7 @@ from ensemble_runtime.models.combine.outputs import combine_outputs
 from ensemble_runtime.models.evaluation.agreement import find_finite_rows
 from ensemble_runtime.models.evaluation.cascade_simulation import encode_members, simulate_cascade
 from ensemble_runtime.models.evaluation.metrics import Array, Metric, calibration
-from ensemble_runtime.models.evaluation.selection import MIN_ROWS, MemberOutputs, find_frontier, fit_weights
+from ensemble_runtime.models.evaluation.selection import MIN_ROWS, MemberPredictions, find_frontier, fit_weights
 from ensemble_runtime.models.evaluation.tasks import make_task
 from ensemble_runtime.models.members.postprocess import softmax
 from ensemblectl.checking.evaluate.baseline_scores import compare_with_baseline, select_baseline_arrays
@@ -116,7 +116,7 @@ class _Evaluation:
         self._targets = None if request.agreement is None else (request.agreement, request.eased)
         self._requested_members = request.members
         self._rule, self._truth = request.combination, arrays.get("truth")
-        self._members = MemberOutputs(arrays["members"], tuple(m.weight for m in request.members), self._rule)
+        self._members = MemberPredictions(arrays["members"], tuple(m.weight for m in request.members), self._rule)
         self._outputs = [request.output, *(x for x in request.dependents if x.kind is OutputKind.VARIANCE)][:2]
         self._values = [arrays[name] for name in ("members", "memberVariances") if name in arrays]
         self._work = self._values[0].size * (_BOX_WORK if request.output.kind is OutputKind.DETECTION else 1)

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 
 from ensemble_runtime.models.evaluation.metrics import Array, Metric
-from ensemble_runtime.models.evaluation.tasks import Task
+from ensemble_runtime.models.evaluation.tasks import ScoringTask
 from ensemblectl.checking.evaluate.report import BaselineScores
 
 
@@ -16,7 +16,7 @@ def select_baseline_arrays(arrays: Mapping[str, Array]) -> list[Array]:
 
 
 def compare_with_baseline(
-    task: Task, predictions: Array, baseline_task: Task, baseline: Array, metric: Metric
+    task: ScoringTask, predictions: Array, baseline_task: ScoringTask, baseline: Array, metric: Metric
 ) -> BaselineScores:
     """Return how far the two agree and, with labels, the baseline's scores.
 

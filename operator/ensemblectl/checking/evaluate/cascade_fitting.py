@@ -10,7 +10,7 @@ import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.models.evaluation.agreement import Agreement, Outputs, find_finite_rows
+from ensemble_runtime.models.evaluation.agreement import OutputAgreement, Outputs, find_finite_rows
 from ensemble_runtime.models.evaluation.metrics import Array
 from ensemblectl.checking.tuning.configurations import Configuration, Option, Simulator
 from ensemblectl.checking.tuning.held_out_test import HeldOutTest, Labels, Outcome, choose_step, judge_steps
@@ -51,7 +51,7 @@ class CascadeFitter:
         references = self._select_references(search_rows)
         options = [[reference] for reference in references]
         expected, _ = self._simulator.combine(self._full, [reference.outputs for reference in references])
-        agreement = Agreement(config, 0.0, expected)
+        agreement = OutputAgreement(config, 0.0, expected)
         problem = SearchProblem(
             config, self._simulator, agreement, expected, references, options, len(members), tunes_cascade=True
         )
@@ -83,9 +83,11 @@ class CascadeFitter:
     def _select_references(self, rows: Array) -> list[Option]:
         return [member.select_rows(rows) for member in self._members]
 
-    def _describe_outputs(self, config: RuntimeConfig, sample: Outputs) -> tuple[RuntimeConfig, Agreement, TensorSpec]:
+    def _describe_outputs(
+        self, config: RuntimeConfig, sample: Outputs
+    ) -> tuple[RuntimeConfig, OutputAgreement, TensorSpec]:
         """Return an ensemble with the outputs of `simulate`, their comparison, and the one that may have labels."""
-        return config, Agreement(config, 0.0, sample), config.outputs[0]
+        return config, OutputAgreement(config, 0.0, sample), config.outputs[0]
 
     def _choose(self, steps: Sequence[Configuration], target: float, *, keeps_accuracy: bool) -> Configuration | None:
         chosen = choose_step(judge_steps(map(self._get_outcome, steps), target, keeps_accuracy=keeps_accuracy))
@@ -147,6 +149,8 @@ class ItemCascadeFitter(CascadeFitter):
             raise NoCascadeError("the output of every search row is NaN; fill in the missing values")
         return super()._select_references(rows[is_finite])
 
-    def _describe_outputs(self, config: RuntimeConfig, sample: Outputs) -> tuple[RuntimeConfig, Agreement, TensorSpec]:
+    def _describe_outputs(
+        self, config: RuntimeConfig, sample: Outputs
+    ) -> tuple[RuntimeConfig, OutputAgreement, TensorSpec]:
         scored = self._items.combiner.declare_results(config)
         return scored, ResultAgreement(scored, _RESULT_TOLERANCE, sample), self._items.labelled

@@ -18,7 +18,7 @@ import numpy as np
 
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.models.evaluation.agreement import CONFIDENCE, Agreement, Outputs, find_finite_rows
+from ensemble_runtime.models.evaluation.agreement import CONFIDENCE, OutputAgreement, Outputs, find_finite_rows
 from ensemble_runtime.models.evaluation.metrics import Array
 from ensemblectl.checking.optimize.commands import OptimizationRequest
 from ensemblectl.checking.optimize.report import (
@@ -92,7 +92,7 @@ class _Optimization:
             self._reference_simulator = Simulator(
                 self._config.model_copy(update={"combination": combination}), None, seconds
             )
-        comparison = Agreement if self._items is None else ResultAgreement
+        comparison = OutputAgreement if self._items is None else ResultAgreement
         self._agreement = comparison(self._scored, request.tolerance, self._combine_references(self._rows["search"])[0])
 
     def write_preview(self) -> None:
@@ -165,7 +165,9 @@ class _Optimization:
         return SearchProblem(
             config=self._config,
             simulator=self._simulator,
-            agreement=Agreement(self._config, self._request.tolerance, expected) if self._items else self._agreement,
+            agreement=OutputAgreement(self._config, self._request.tolerance, expected)
+            if self._items
+            else self._agreement,
             expected=[values[is_finite] for values in expected],
             references=[options[reference] for reference in self._references],
             options=[[options[variant] for variant in own] for own in self._choices],

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.models.evaluation.agreement import (
-    Agreement,
+    OutputAgreement,
     Outputs,
     find_finite_rows,
     find_lower_bound,
@@ -104,7 +104,7 @@ class HeldOutTest:
     def __init__(
         self,
         config: RuntimeConfig,
-        agreement: Agreement,
+        agreement: OutputAgreement,
         target: float,
         expected: Outputs,
         labels: Labels | None = None,

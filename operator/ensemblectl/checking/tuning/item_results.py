@@ -16,12 +16,12 @@ from ensemble_runtime.config.transforms.spec import has_postprocess
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.models.evaluation.agreement import Outputs
 from ensemble_runtime.models.evaluation.metrics import Array
-from ensemble_runtime.programs.functions.member import select_rows
-from ensemble_runtime.programs.functions.single_records import ItemFunctions
+from ensemble_runtime.programs.functions.pickled.member import select_rows
+from ensemble_runtime.programs.functions.separate.single_records import ItemFunctions
 from ensemble_runtime.programs.transforms.base import Tensors, slice_rows, take_row
 from ensemble_runtime.programs.transforms.chain import count_rows
-from ensemble_runtime.programs.transforms.checks import conform_tensors
 from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
+from ensemble_runtime.programs.transforms.validation import conform_tensors
 
 
 class ItemCombiner:

@@ -16,7 +16,7 @@ import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.models.evaluation.agreement import Agreement, Outputs
+from ensemble_runtime.models.evaluation.agreement import OutputAgreement, Outputs
 from ensemblectl.checking.tuning.cascade_tuning import CascadeTuner, Estimate, choose_tuner
 from ensemblectl.checking.tuning.configurations import Configuration, Option, Selection, Simulator, find_frontier
 from ensemblectl.checking.tuning.precision import MAX_STEP_RATIO, MAX_TIME_RATIO, order_choices
@@ -38,7 +38,7 @@ class SearchProblem:
 
     config: RuntimeConfig
     simulator: Simulator
-    agreement: Agreement
+    agreement: OutputAgreement
     expected: Outputs
     """The finite results of the full ensemble in FP32."""
     references: Sequence[Option]

@@ -10,7 +10,7 @@ import numpy as np
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.models.combine.rules.base import Mask
-from ensemble_runtime.models.evaluation.agreement import Agreement, Outputs, select_measure
+from ensemble_runtime.models.evaluation.agreement import OutputAgreement, Outputs, select_measure
 from ensemble_runtime.models.evaluation.metrics import Array
 from ensemble_runtime.models.evaluation.result_agreement import ResultComparator, flatten_result
 
@@ -20,7 +20,7 @@ def select_result_measure(config: RuntimeConfig, spec: TensorSpec) -> str | None
     return "json" if isinstance(spec, ItemSpec) and spec.is_json else select_measure(config, spec)
 
 
-class ResultAgreement(Agreement):
+class ResultAgreement(OutputAgreement):
     """Compares the results of `ItemCombiner`, which are the outputs of `config`."""
 
     def __init__(self, config: RuntimeConfig, tolerance: float, sample: Outputs) -> None:
@@ -60,11 +60,11 @@ class _ItemComparison:
     def __init__(self, config: RuntimeConfig, spec: TensorSpec, tolerance: float, sample: Array) -> None:
         self._spec = spec
         self._by_leaves = ResultComparator(tolerance)
-        self._by_kind: Agreement | None = None
+        self._by_kind: OutputAgreement | None = None
         if select_result_measure(config, spec) in ("json", "value"):
             self._by_leaves.set_scales(flatten_result([spec], [result]) for result in sample)
         else:
-            self._by_kind = Agreement(config.model_copy(update={"outputs": (spec,)}), tolerance, ())
+            self._by_kind = OutputAgreement(config.model_copy(update={"outputs": (spec,)}), tolerance, ())
 
     def compare(self, expected: Array, actual: Array) -> Mask:
         return np.fromiter(map(self._is_agreeing, expected, actual), np.bool_)

@@ -1,4 +1,4 @@
-"""Adds to a member's layout what a server needs to know about its domain; see the runtime's `functions.domains`."""
+"""Adds to a member's layout what a server needs to know about its domain; see `functions.tensors.domains`."""
 
 from __future__ import annotations
 

@@ -15,10 +15,10 @@ import torch
 from ensemble_runtime.checks import tolerances
 from ensemble_runtime.config import ModelFormat, TensorSpec
 from ensemble_runtime.config.pins import make_pins
-from ensemble_runtime.programs.functions.calls import pass_arguments
 from ensemble_runtime.programs.functions.layout import Form, MemberLayout
-from ensemble_runtime.programs.functions.member import concatenate
+from ensemble_runtime.programs.functions.pickled.member import concatenate
 from ensemble_runtime.programs.functions.structures import flatten_output, rebuild
+from ensemble_runtime.programs.functions.tensors.calls import pass_arguments
 from ensemblectl.importing.authoring.torch_export import FrozenLine, TorchExport, record_frozen_lines
 from ensemblectl.saving.formats import folds
 from ensemblectl.saving.formats.causes import add_user_line

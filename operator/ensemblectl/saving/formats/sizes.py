@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ensemble_runtime.programs.functions.member import predict_rows
+from ensemble_runtime.programs.functions.pickled.member import predict_rows
 from ensemble_runtime.programs.transforms.base import Tensors
 from ensemblectl.importing.authoring.dimensions import MAX_CHECKED_ROWS, Axis, Dimension
 from ensemblectl.saving.formats.stored import Example, Task

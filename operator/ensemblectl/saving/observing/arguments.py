@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ensemble_runtime.programs.functions.layout import Record
-from ensemble_runtime.programs.functions.signatures import follow_annotations
+from ensemble_runtime.programs.functions.pickled.signatures import follow_annotations
 from ensemblectl.saving.observing.predict.arguments import read_predict
 from ensemblectl.saving.observing.predict.recording import Recording
 from ensemblectl.saving.observing.predict.reference import Reference

@@ -11,12 +11,12 @@ import numpy as np
 
 from ensemble_runtime.checks.requests import RowBatch, StoredRequest
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
-from ensemble_runtime.programs.functions.result_values import encode_json_results, is_whole_result
+from ensemble_runtime.programs.functions.results.conversion import encode_json_results, is_whole_result
 from ensemble_runtime.programs.functions.structures import pad_rows
-from ensemble_runtime.programs.functions.values import encode_leaves
+from ensemble_runtime.programs.functions.tensors.values import encode_leaves
 from ensemble_runtime.programs.transforms.base import Array, Tensors, slice_rows
 from ensemble_runtime.programs.transforms.chain import count_rows
-from ensemble_runtime.programs.transforms.checks import conform_tensors
+from ensemble_runtime.programs.transforms.validation import conform_tensors
 from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.reading.sample import encode_sample, encode_texts
 from ensemblectl.saving.running.plain import PlainEnsemble, Run

@@ -22,10 +22,10 @@ import cloudpickle
 
 from ensemble_runtime.config.pins import CLOUDPICKLE
 from ensemble_runtime.models.backends.checks import summarize_error
-from ensemble_runtime.programs.functions.archive import MODULES_KEY, Header, add_cache
 from ensemble_runtime.programs.functions.layout import MODELS_KEY, Form, Value
+from ensemble_runtime.programs.functions.pickled.archive import MODULES_KEY, ArchiveHeader, add_cache
 from ensemble_runtime.programs.functions.predict.methods import ROUTED_METHODS, bind_method
-from ensemble_runtime.programs.functions.settings import read_settings
+from ensemble_runtime.programs.functions.process.settings import read_settings
 from ensemble_runtime.util.shared_imports import FORK_SAFE_PACKAGES
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.capture.canonical import CanonicalPickler
@@ -79,7 +79,7 @@ class Pickled:
     """A pickle, and what loading it needs."""
 
     content: bytes
-    header: Header
+    header: ArchiveHeader
     large_objects: Mapping[str, int] = field(default_factory=dict)
     """The size in bytes of each large object that a function has captured, by its name."""
 
@@ -203,7 +203,7 @@ def _dump(value: object, findings: _Findings, members: Mapping[int, str], *, has
         CanonicalPickler(file, _Pickler(_Counter(), findings, members), captures.add_object).dump(value)
     modules = select_installed(findings.packages) | ({CLOUDPICKLE} if has_code else set())
     captures.modules |= modules
-    header = Header(
+    header = ArchiveHeader(
         pins=pin_packages(modules, has_code=has_code),
         modules=tuple(sorted(modules)),
         sources=read_source_lines(findings.functions),
@@ -276,7 +276,7 @@ def pickle_objects(
     return replace(pickled, large_objects=_select_large(_measure_captured(objects, findings, names_by_id)))
 
 
-def _leave_imports_to_project(header: Header) -> Header:
+def _leave_imports_to_project(header: ArchiveHeader) -> ArchiveHeader:
     """A project may set variables that a library reads at its import, or hide a library with a module of its own."""
     preloaded = tuple(name for name in header.modules if name in FORK_SAFE_PACKAGES)
     return header.model_copy(update={"modules": preloaded, "keras_backend": None})

@@ -9,7 +9,7 @@ from functools import partial
 from types import MethodType, SimpleNamespace
 from typing import Any
 
-from ensemble_runtime.programs.functions.archive import MemberStandIn
+from ensemble_runtime.programs.functions.pickled.archive import MemberStandIn
 from ensemblectl.saving.packing.user_code import is_user_module
 from ensemblectl.saving.reading.definition import Kind, Model
 

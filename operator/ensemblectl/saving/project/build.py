@@ -13,9 +13,9 @@ from ensemble_runtime.checks import tolerances
 from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.backends.checks import summarize_error
+from ensemble_runtime.programs.functions.process.surroundings import Surroundings
 from ensemble_runtime.programs.functions.project.entry import start_project_app
 from ensemble_runtime.programs.functions.project.loading import load_project
-from ensemble_runtime.programs.functions.surroundings import Surroundings
 from ensemblectl.saving.checking.isolation import isolate_checks
 from ensemblectl.saving.errors import DependenceError, ReproductionError, SaveError, UnconvertedError
 from ensemblectl.saving.formats.stored import CAUSE_CHARACTERS

@@ -13,9 +13,10 @@ from types import ModuleType
 
 from ensemble_runtime.errors import StartupError
 from ensemble_runtime.models.backends.checks import summarize_error
-from ensemble_runtime.programs.functions.event_loop import wait_for_tasks
-from ensemble_runtime.programs.functions.generators import watch_seeds
 from ensemble_runtime.programs.functions.lifetime import Lifetime
+from ensemble_runtime.programs.functions.pickled.signatures import unwrap_function
+from ensemble_runtime.programs.functions.process.event_loop import wait_for_tasks
+from ensemble_runtime.programs.functions.process.generators import watch_seeds
 from ensemble_runtime.programs.functions.project.entry import (
     EntryError,
     Guard,
@@ -25,7 +26,6 @@ from ensemble_runtime.programs.functions.project.entry import (
     start_project_app,
 )
 from ensemble_runtime.programs.functions.project.index import Entry
-from ensemble_runtime.programs.functions.signatures import unwrap_function
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
 from ensemblectl.saving.observing.predict.reference import Reference, repeat_records, run_first_pass, run_watched

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.models.backends.trees.model import METHODS
-from ensemble_runtime.programs.functions.adapters import forward_record
-from ensemble_runtime.programs.functions.calls import PREDICT_METHODS
 from ensemble_runtime.programs.functions.layout import Call, PredictLayout, Record
+from ensemble_runtime.programs.functions.pickled.adapters import forward_record
+from ensemble_runtime.programs.functions.tensors.calls import PREDICT_METHODS
 from ensemblectl.saving.errors import SaveError
 
 if TYPE_CHECKING:

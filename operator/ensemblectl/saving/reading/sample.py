@@ -24,7 +24,7 @@ from ensemble_runtime.data.tables.frame_columns import Column, group_by_tensor
 from ensemble_runtime.data.tables.json_values import dump_json
 from ensemble_runtime.data.tables.value_types import Null
 from ensemble_runtime.programs.functions.layout import Form, Leaf, Record
-from ensemble_runtime.programs.functions.result_values import to_tensor
+from ensemble_runtime.programs.functions.results.conversion import to_tensor
 from ensemble_runtime.programs.functions.structures import find_form, to_array
 from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.errors import SaveError

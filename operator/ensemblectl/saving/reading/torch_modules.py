@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from ensemble_runtime.models.devices.torch_placement import HALF_DTYPES, list_tensors
-from ensemble_runtime.programs.functions.calls import PREDICT_METHODS
+from ensemble_runtime.programs.functions.tensors.calls import PREDICT_METHODS
 
 _PARALLEL_WRAPPERS = (torch.nn.DataParallel, torch.nn.parallel.DistributedDataParallel)
 

@@ -13,12 +13,12 @@ import numpy as np
 import pandas
 
 from ensemble_runtime.models.backends.checks import summarize_error
-from ensemble_runtime.programs.functions.calls import call_model
+from ensemble_runtime.programs.functions.inputs.record_arguments import is_null, select_arguments
 from ensemble_runtime.programs.functions.layout import Call, Form, Structure
-from ensemble_runtime.programs.functions.records import is_null, select_arguments
-from ensemble_runtime.programs.functions.result_values import split_result
+from ensemble_runtime.programs.functions.results.conversion import split_result
 from ensemble_runtime.programs.functions.structures import find_form, flatten_arguments, rebuild
-from ensemble_runtime.programs.functions.values import has_names
+from ensemble_runtime.programs.functions.tensors.calls import call_model
+from ensemble_runtime.programs.functions.tensors.values import has_names
 from ensemblectl.saving.errors import LastFunctionError, SaveError, TupleResultError, UnsendableError
 from ensemblectl.saving.reading.definition import Definition, Function, Kind, Model
 from ensemblectl.saving.reading.records.plain_results import Result

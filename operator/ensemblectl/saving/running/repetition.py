@@ -22,7 +22,7 @@ from typing import Any
 import numpy as np
 import pandas
 
-from ensemble_runtime.programs.functions.generators import is_seeded, list_generators
+from ensemble_runtime.programs.functions.process.generators import is_seeded, list_generators
 from ensemble_runtime.programs.verification.clock import use_profile_function
 from ensemblectl.saving.running.ledger import RunLedger
 from ensemblectl.saving.running.state_walk import CONTAINERS, StateWalk, is_scalar, list_items

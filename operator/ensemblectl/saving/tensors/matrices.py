@@ -1,4 +1,4 @@
-"""Leaves capacity for the features that a retraining adds; see the runtime's `functions.matrices`.
+"""Leaves capacity for the features that a retraining adds; see the runtime's `functions.tensors.values`.
 
 The capacities are coarse, so two trainings usually choose the same one. A folder keeps its own while that suffices.
 """

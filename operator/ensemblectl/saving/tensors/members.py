@@ -8,9 +8,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from ensemble_runtime.programs.functions.layout import Value
-from ensemble_runtime.programs.functions.member import concatenate
+from ensemble_runtime.programs.functions.pickled.member import concatenate
 from ensemble_runtime.programs.functions.structures import flatten_arguments
-from ensemble_runtime.programs.functions.values import decode_value
+from ensemble_runtime.programs.functions.tensors.values import decode_value
 from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemble_runtime.programs.transforms.chain import count_rows
 from ensemblectl.saving.reading.definition import Kind, Model

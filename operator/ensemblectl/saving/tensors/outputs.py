@@ -13,7 +13,7 @@ from ensemble_runtime.config import Datatype, OutputKind, TensorSpec
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.programs.functions.layout import Form, Leaf, Value
-from ensemble_runtime.programs.functions.values import DEFAULT_RESULT
+from ensemble_runtime.programs.functions.tensors.values import DEFAULT_RESULT
 from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.columns import find_datatype, merge_shapes

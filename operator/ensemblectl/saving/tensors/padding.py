@@ -12,8 +12,8 @@ from ensemble_runtime.checks.tolerances import FP32
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.programs.functions.layout import FunctionLayout, TokenPadding
-from ensemble_runtime.programs.functions.member import predict_rows
-from ensemble_runtime.programs.functions.padding import can_pad, is_mask, pad_tokens, round_length, trim_tokens
+from ensemble_runtime.programs.functions.pickled.member import predict_rows
+from ensemble_runtime.programs.functions.tensors.padding import can_pad, is_mask, pad_tokens, round_length, trim_tokens
 from ensemble_runtime.programs.transforms.base import Tensors
 from ensemblectl.saving.running.plain import PlainEnsemble
 from ensemblectl.saving.tensors.signature import Signature

@@ -22,7 +22,7 @@ from ensemble_runtime.data.tables.frame_columns import NUMBERS_SUFFIX, Column
 from ensemble_runtime.data.tables.frames import get_null
 from ensemble_runtime.programs.functions.layout import Form, Leaf, Record
 from ensemble_runtime.programs.functions.structures import to_array
-from ensemble_runtime.programs.functions.values import decode_leaf
+from ensemble_runtime.programs.functions.tensors.values import decode_leaf
 from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.reading.records.value_types import identify_null

@@ -15,9 +15,9 @@ from ensemble_runtime.config.rules import TRANSFORM_RULE
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import TransformFile
 from ensemble_runtime.data.storage.cache import fetch
-from ensemble_runtime.programs.functions.result_values import is_whole_result
-from ensemble_runtime.programs.functions.time_zone import read_time_zone
-from ensemble_runtime.programs.functions.values import has_names
+from ensemble_runtime.programs.functions.process.time_zone import read_time_zone
+from ensemble_runtime.programs.functions.results.conversion import is_whole_result
+from ensemble_runtime.programs.functions.tensors.values import has_names
 from ensemblectl.importing.authoring import manifest
 from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.tensors.rules import RuleSetup

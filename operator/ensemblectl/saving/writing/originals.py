@@ -1,4 +1,4 @@
-"""Writes the models as they are, for the calls that will not fit their members; see `functions.originals`."""
+"""Writes the models as they are, for the calls that will not fit their members; see `functions.separate.originals`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ensemble_runtime.programs.functions.archive import write_entries
 from ensemble_runtime.programs.functions.layout import OriginalLayout
+from ensemble_runtime.programs.functions.pickled.archive import write_entries
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.capture.findings import collect_captures, get_captures
 from ensemblectl.saving.packing.pickling import pickle_objects

@@ -13,7 +13,7 @@ from ensemble_runtime.checks.requests import ClockUse, Provenance, RecordCosts, 
 from ensemble_runtime.checks.samples import SampleBatch, Samples
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.config.verification import list_compactable_outputs
-from ensemble_runtime.programs.functions.member import concatenate
+from ensemble_runtime.programs.functions.pickled.member import concatenate
 from ensemble_runtime.programs.transforms.base import slice_rows
 from ensemble_runtime.programs.verification.digests import hash_ensemble, hash_members, hash_rule, hash_transforms
 from ensemblectl.checking.verify.samples import MAX_WHOLE_BYTES, TARGET_BYTES, count_batch_bytes

@@ -13,13 +13,13 @@ from ensemble_runtime.config import DeviceKind, ModelFormat, Precision, TensorSp
 from ensemble_runtime.config.formats import SAVED_CLASS, SAVED_TORCH_CLASS
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.models.backends.python import ENTRY_FILE
-from ensemble_runtime.programs.functions.archive import write_archive
-from ensemble_runtime.programs.functions.keras_models import PicklableKerasModel
 from ensemble_runtime.programs.functions.layout import CLASSES_KEY
+from ensemble_runtime.programs.functions.pickled.archive import write_archive
+from ensemble_runtime.programs.functions.pickled.keras_models import PicklableKerasModel
 from ensemble_runtime.programs.functions.predict.whole import stand_for_workers
 from ensemble_runtime.programs.transforms.base import Tensors
 from ensemble_runtime.programs.transforms.chain import count_rows
-from ensemble_runtime.programs.transforms.checks import conform_tensors
+from ensemble_runtime.programs.transforms.validation import conform_tensors
 from ensemblectl.saving.formats import tabular
 from ensemblectl.saving.formats.causes import describe_failure
 from ensemblectl.saving.formats.onnx_files import write_keras

@@ -11,8 +11,8 @@ from ensemble_runtime.checks.samples import Samples, write_samples
 from ensemble_runtime.config import Serving
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, ORIGINALS_ROLE
 from ensemble_runtime.data.tables.frames import has_pandas_values
-from ensemble_runtime.programs.functions.archive import write_archive
 from ensemble_runtime.programs.functions.layout import CLASSES_KEY, EnsembleLayout, Form, Leaf, Structure, Value
+from ensemble_runtime.programs.functions.pickled.archive import write_archive
 from ensemblectl.saving.formats.domains import add_domain, needs_original
 from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.observing.cases import StoredCases

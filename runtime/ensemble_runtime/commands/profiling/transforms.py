@@ -39,8 +39,8 @@ from ensemble_runtime.models.devices.threads import limit_program_threads
 from ensemble_runtime.programs.transforms.base import InvalidItemError, Tensors, TransformError, take_row
 from ensemble_runtime.programs.transforms.chain import Chain, count_rows, unpad_texts
 from ensemble_runtime.programs.transforms.examples import make_example_item, make_row_outputs
-from ensemble_runtime.programs.transforms.records import RecordTransform, RunContext, find_predict_function
 from ensemble_runtime.programs.transforms.registry import load_chain
+from ensemble_runtime.programs.transforms.worker_interface import RecordTransform, RunContext, find_predict_function
 from ensemble_runtime.programs.verification.known_outputs import KnownOutputs
 from ensemble_runtime.programs.verification.replay import Replay
 from ensemble_runtime.util.fork_safety import ForkWatch

@@ -26,7 +26,7 @@ from ensemble_runtime.config.transforms.spec import TransformSpec
 from ensemble_runtime.util.images.image_files import ImageFile, Size
 from ensemble_runtime.util.images.image_formats import IMAGE_FORMATS
 from ensemble_runtime.util.images.layouts import ImageLayout, infer_layout
-from ensemble_runtime.util.images.photo_geometry import Placement
+from ensemble_runtime.util.images.photo_geometry import PhotoCrop
 
 PHOTO_INPUT = "image"
 """The name of a request's input, if the members have several."""
@@ -87,14 +87,14 @@ class Resize(Schema):
             height, width = self.size
         return width, height
 
-    def place_input(self, photo: Size, layout: ImageLayout) -> Placement:
+    def place_input(self, photo: Size, layout: ImageLayout) -> PhotoCrop:
         """Return the place of an input in a photo of this size."""
         size = layout.fit_size(photo)
         width, height = self.find_size(photo, layout)
         round_offset = round if self.crop_rounding is CropRounding.HALF_TO_EVEN else int
         left = round_offset((width - size[0]) / 2)
         top = round_offset((height - size[1]) / 2)
-        return Placement((width, height), left, top, size)
+        return PhotoCrop((width, height), left, top, size)
 
     def crops(self, layout: ImageLayout) -> bool:
         """Return whether a part of some photos is cut off."""

@@ -29,7 +29,7 @@ Null = Literal["None", "NaN", "NA", "NaT"]
 
 SEQUENCE_KINDS = ("list", "tuple", "set", "frozenset", "ndarray", "Interval")
 FILE_KIND = "Path"
-"""Its values are restored as `FileContent`, which `functions.uploads` then writes."""
+"""Its values are restored as `FileContent`, which `functions.inputs.uploads` then writes."""
 _PANDAS_KINDS = ("Timestamp", "Timedelta", "Period", "Interval")
 _MAX_DECIMAL_DIGITS = 1000
 """Also the limit of the exponent: converting 1e999999999 to an integer would take hours."""

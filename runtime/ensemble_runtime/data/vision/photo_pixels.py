@@ -8,14 +8,14 @@ from PIL import Image
 from ensemble_runtime.data.vision.linear_resize import resize_linear
 from ensemble_runtime.util.boxes import Array
 from ensemble_runtime.util.images.image_files import Box
-from ensemble_runtime.util.images.photo_geometry import Placement
+from ensemble_runtime.util.images.photo_geometry import PhotoCrop
 
 _STRIP_PIXELS = 2**20
 _MAX_WHOLE_PIXELS = 2**20
 """Up to this size, before and after resizing, the whole photo is resized and then cropped."""
 
 
-def resize_and_crop(image: Image.Image, reduced_area: Box | None, placement: Placement, interpolation: str) -> Array:
+def resize_and_crop(image: Image.Image, reduced_area: Box | None, placement: PhotoCrop, interpolation: str) -> Array:
     """Return an input's pixels, (height, width, 3) or (height, width).
 
     Args:
@@ -32,7 +32,7 @@ def resize_and_crop(image: Image.Image, reduced_area: Box | None, placement: Pla
 
 
 def _resize_with_pillow(
-    image: Image.Image, reduced_area: Box | None, placement: Placement, resampling: Image.Resampling
+    image: Image.Image, reduced_area: Box | None, placement: PhotoCrop, resampling: Image.Resampling
 ) -> Image.Image:
     width, height = placement.resized
     is_small = max(width * height, image.width * image.height) <= _MAX_WHOLE_PIXELS

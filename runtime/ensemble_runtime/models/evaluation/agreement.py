@@ -81,7 +81,7 @@ def select_measure(config: RuntimeConfig, spec: TensorSpec) -> str | None:
     return "class" if has_class_labels else "value"
 
 
-class Agreement:
+class OutputAgreement:
     """Compares results with those of FP32. A row agrees if all its outputs do."""
 
     def __init__(self, config: RuntimeConfig, tolerance: float, sample: Outputs) -> None:

@@ -31,7 +31,7 @@ class ClassResult:
 
 
 @dataclass(frozen=True)
-class WorstRow:
+class MispredictedRow:
     """A row whose prediction differs from its label. Both list class indices, or the value of a regression."""
 
     row: int
@@ -45,7 +45,7 @@ class Breakdown:
     """The results of the classes by index, and the worst rows, of which the very worst is first."""
 
     classes: Sequence[ClassResult] = ()
-    worst_rows: Sequence[WorstRow] = ()
+    worst_rows: Sequence[MispredictedRow] = ()
 
 
 def break_down_scores(truth: Array, decide: Callable[[Array], Array], predictions: Array) -> Breakdown:
@@ -64,7 +64,7 @@ def break_down_scores(truth: Array, decide: Callable[[Array], Array], prediction
     worst_rows = []
     for row in _rank_rows(leads.max(axis=1), is_wrong=(predicted != truth).any(axis=1)):
         at = (row, int(leads[row].argmax()))
-        worst_rows.append(WorstRow(row, [truth[at]], [predicted[at]], {"confidence": confidence[at]}))
+        worst_rows.append(MispredictedRow(row, [truth[at]], [predicted[at]], {"confidence": confidence[at]}))
     return Breakdown(_score_decisions(truth.ravel(), predicted.ravel()), worst_rows)
 
 
@@ -78,7 +78,7 @@ def break_down_votes(truth: Array, predictions: Array) -> Breakdown:
     worst_rows = []
     for row in _rank_rows(is_wrong.sum(axis=1), is_wrong=is_wrong.any(axis=1)):
         at = (row, int(is_wrong[row].argmax()))
-        worst_rows.append(WorstRow(row, [truth[at]], [predicted[at]], {}))
+        worst_rows.append(MispredictedRow(row, [truth[at]], [predicted[at]], {}))
     return Breakdown(_score_decisions(truth.ravel(), predicted.ravel()), worst_rows)
 
 
@@ -101,7 +101,7 @@ def break_down_labels(truth: Array, threshold: float, predictions: Array, *, are
     for row in _rank_rows(-row_scores, is_wrong=row_scores < 1):
         label = np.flatnonzero(counts[row, :, 2]).tolist()
         prediction = np.flatnonzero(counts[row, :, 1]).tolist()
-        worst_rows.append(WorstRow(row, label, prediction, {metric: row_scores[row]}))
+        worst_rows.append(MispredictedRow(row, label, prediction, {metric: row_scores[row]}))
     return Breakdown(classes, worst_rows)
 
 
@@ -115,7 +115,7 @@ def break_down_masks(truth: Array, masks: Array) -> Breakdown:
         true, predicted = truth[row], masks[row]
         label = np.unique(true[true > 0]).tolist()
         prediction = np.unique(predicted[(true >= 0) & (predicted > 0)]).tolist()
-        worst_rows.append(WorstRow(row, label, prediction, {"dice": dice[row]}))
+        worst_rows.append(MispredictedRow(row, label, prediction, {"dice": dice[row]}))
     return Breakdown(_score_overlaps(counts, first_index=1), worst_rows)
 
 
@@ -137,7 +137,7 @@ def break_down_boxes(truth: Array, min_score: float, predictions: Array) -> Brea
     for row in _rank_rows(-f1, is_wrong=f1 < 1):
         label = sorted(records[row, is_true[row], 0].tolist())
         prediction = sorted(records[row, is_predicted[row], 0].tolist())
-        worst_rows.append(WorstRow(row, label, prediction, {"f1": f1[row]}))
+        worst_rows.append(MispredictedRow(row, label, prediction, {"f1": f1[row]}))
     return Breakdown(classes, worst_rows)
 
 
@@ -148,7 +148,7 @@ def break_down_values(truth: Array, predictions: Array) -> Breakdown:
     truth, values = truth.ravel(), predictions.ravel().astype(np.float64)
     errors = np.abs(values - truth)
     rows = _rank_rows(errors, is_wrong=errors > 0)
-    return Breakdown((), [WorstRow(row, [float(truth[row])], [float(values[row])], {}) for row in rows])
+    return Breakdown((), [MispredictedRow(row, [float(truth[row])], [float(values[row])], {}) for row in rows])
 
 
 def _rank_rows(errors: Array, *, is_wrong: Array) -> Iterable[int]:

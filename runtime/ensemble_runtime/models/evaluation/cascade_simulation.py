@@ -11,17 +11,17 @@ from ensemble_runtime.config import Certainty
 from ensemble_runtime.models.combine.class_scores import ClassScores
 from ensemble_runtime.models.combine.early_exit import StagedSum
 from ensemble_runtime.models.combine.rules.base import Array
-from ensemble_runtime.models.evaluation.selection import MemberOutputs
+from ensemble_runtime.models.evaluation.selection import MemberPredictions
 
 
-def encode_members(scores: ClassScores, values: Array, weights: Sequence[float]) -> MemberOutputs:
+def encode_members(scores: ClassScores, values: Array, weights: Sequence[float]) -> MemberPredictions:
     """Return the members' values, (members, rows, *shape), as the scores that a cascade sums."""
     encoded = np.stack([scores.encode(own) for own in values]) if scores.is_converted else values
-    return MemberOutputs(encoded, tuple(weights), scores.combination)
+    return MemberPredictions(encoded, tuple(weights), scores.combination)
 
 
 def simulate_cascade(
-    members: MemberOutputs,
+    members: MemberPredictions,
     stages: Sequence[Sequence[int]],
     thresholds: Sequence[float] | None = None,
     certainty: Certainty = Certainty.MARGIN,
@@ -42,7 +42,7 @@ def simulate_cascade(
     return ran, last
 
 
-def cascade_outputs(members: MemberOutputs, stages: Sequence[Sequence[int]], last: NDArray[np.intp]) -> Array:
+def cascade_outputs(members: MemberPredictions, stages: Sequence[Sequence[int]], last: NDArray[np.intp]) -> Array:
     """Return the predictions of a cascade, given the last stage of each row."""
     summed, values = StagedSum(members.combination, members.weights), members.values
     total, shares = np.zeros(values[0].shape), np.zeros(len(values[0]))

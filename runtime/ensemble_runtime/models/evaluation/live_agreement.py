@@ -14,8 +14,8 @@ from ensemble_runtime.config.analysis import SCALE_ROWS, Analysis, AnalysisSums,
 from ensemble_runtime.config.differences import MAX_KEY_LENGTH, Difference, pool_differences
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.models.evaluation.agreement import (
-    Agreement,
     OfflineCombiner,
+    OutputAgreement,
     Outputs,
     find_finite_rows,
     select_measure,
@@ -42,14 +42,14 @@ _MEMBER_ROWS = 32
 
 
 class RowComparator:
-    """Counts the agreeing rows of two streams of outputs, by the measures of `Agreement`."""
+    """Counts the agreeing rows of two streams of outputs, by the measures of `OutputAgreement`."""
 
     def __init__(self, config: RuntimeConfig, tolerance: float) -> None:
         self._config, self._tolerance = config, tolerance
         self._sample: list[Outputs] = []
         self.disagreeing_rows: Counter[str] = Counter()
         has_values = any(select_measure(config, spec) == "value" for spec in config.outputs)
-        self._agreement = None if has_values else Agreement(config, tolerance, ())
+        self._agreement = None if has_values else OutputAgreement(config, tolerance, ())
 
     def compare(self, expected: Outputs, actual: Outputs) -> Share:
         """Compare one batch. Rows whose expected output has NaN, e.g. for missing inputs, are left out."""
@@ -77,7 +77,7 @@ class RowComparator:
                 np.concatenate(batches, axis=0 if has_rows and spec.fixed else None)
                 for spec, batches in zip(self._config.outputs, zip(*self._sample, strict=True), strict=True)
             ]
-            self._agreement, self._sample = Agreement(self._config, self._tolerance, sample), []
+            self._agreement, self._sample = OutputAgreement(self._config, self._tolerance, sample), []
 
 
 class ItemComparator:

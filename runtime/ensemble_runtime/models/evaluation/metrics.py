@@ -318,7 +318,7 @@ def compare_boxes(ones: Array, others: Array) -> Array:
 
 
 @dataclass(frozen=True)
-class Calibration:
+class ReliabilityDiagram:
     """A reliability diagram: whether predictions with 80% confidence are correct 80% of the time."""
 
     error: float
@@ -334,7 +334,7 @@ def is_distribution(predictions: Array) -> bool:
     return predictions.shape[-1] == 1 or bool(np.abs(predictions.sum(axis=-1) - 1).max() <= _ROUNDING)
 
 
-def calibration(predictions: Array, truth: Array) -> Calibration | None:
+def calibration(predictions: Array, truth: Array) -> ReliabilityDiagram | None:
     """Return the calibration of the top class, or None if the predictions are not distributions."""
     if not is_distribution(predictions):
         return None
@@ -348,4 +348,4 @@ def calibration(predictions: Array, truth: Array) -> Calibration | None:
         for number in range(_BINS)
         if (in_bin := bin_index == number).any()
     )
-    return Calibration(sum(share * abs(mean_confidence - right) for mean_confidence, right, share in bins), bins)
+    return ReliabilityDiagram(sum(share * abs(mean_confidence - right) for mean_confidence, right, share in bins), bins)

@@ -16,7 +16,13 @@ from ensemble_runtime.config.differences import MAX_KEY_LENGTH, Difference, Meas
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.models.evaluation.agreement import Outputs
 from ensemble_runtime.models.evaluation.result_agreement import read_result
-from ensemble_runtime.models.evaluation.result_features import Feature, FeatureExtractor, Features, Path, list_paths
+from ensemble_runtime.models.evaluation.result_features import (
+    FeatureExtractor,
+    Features,
+    Path,
+    ResultFeature,
+    list_paths,
+)
 
 _WARM_UP_RECORDS = 16
 """The distinct records that show which keys JSON results usually have."""
@@ -153,7 +159,13 @@ class DifferenceMeter:
         return {key: features[key] for key in self._keys if key in features}
 
     def _add_distances(
-        self, key: str, old: Feature, new: Feature, again: Feature, other_old: Feature, other_new: Feature
+        self,
+        key: str,
+        old: ResultFeature,
+        new: ResultFeature,
+        again: ResultFeature,
+        other_old: ResultFeature,
+        other_new: ResultFeature,
     ) -> None:
         distance, shift = old.measure_distance(new)
         varies = old.measure_distance(other_old)[0] > 0 or new.measure_distance(other_new)[0] > 0
@@ -185,7 +197,7 @@ class DifferenceMeter:
             sums["unpaired"] += unpaired
             sums["noise"] += noise
 
-    def _add_class(self, key: str, old: Feature, new: Feature) -> None:
+    def _add_class(self, key: str, old: ResultFeature, new: ResultFeature) -> None:
         if old.label is None or self._member:
             return
         are_integers = old.measure is Measure.INTEGERS and len(old.values) == len(new.values) == 1

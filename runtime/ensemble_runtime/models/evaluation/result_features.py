@@ -33,7 +33,7 @@ _PROBABILITY_MARGIN = 0.3
 
 
 @dataclass(frozen=True, slots=True)
-class Feature:
+class ResultFeature:
     """One comparable part of a result."""
 
     measure: Measure
@@ -49,7 +49,7 @@ class Feature:
         """Whether it holds numbers within 0 and 1, apart from rounding."""
         return isinstance(self.values, np.ndarray) and bool(self.values.min() >= 0 and self.values.max() < 1.001)
 
-    def measure_distance(self, other: Feature) -> tuple[float, float]:
+    def measure_distance(self, other: ResultFeature) -> tuple[float, float]:
         """Return the absolute and the signed distance to a feature of the same key."""
         if isinstance(self.values, Mapping):
             assert isinstance(other.values, Mapping)
@@ -60,7 +60,7 @@ class Feature:
         changes[: len(self.values)] -= self.values
         return float(np.abs(changes).sum()), float(changes.sum())
 
-    def measure_margin(self, other: Feature) -> float:
+    def measure_margin(self, other: ResultFeature) -> float:
         """Return an addition to the distance between two records, for a confidence that is high for all of them."""
         if self.measure is not Measure.FLOATS or len(self.values) != 1 or len(other.values) != 1:
             return 0.0
@@ -68,7 +68,7 @@ class Feature:
         return _PROBABILITY_MARGIN * low if 0 <= low <= high <= 1 else 0.0
 
 
-Features = dict[tuple[str, bool], Feature]
+Features = dict[tuple[str, bool], ResultFeature]
 """By key, and by whether the feature is numeric: `max(0, x)` returns integers and floats under one key."""
 
 
@@ -98,7 +98,7 @@ class FeatureExtractor:
                 features[key, isinstance(feature.values, np.ndarray)] = feature
         return features
 
-    def _walk(self, path: Path, key: str, value: Any) -> Iterator[tuple[str, Feature]]:
+    def _walk(self, path: Path, key: str, value: Any) -> Iterator[tuple[str, ResultFeature]]:
         if isinstance(value, dict):
             yield from self._walk_object(path, key, value)
         elif isinstance(value, list):
@@ -114,7 +114,7 @@ class FeatureExtractor:
             elif isinstance(value, np.ndarray):
                 yield from self._walk(path, key, value.tolist())
 
-    def _walk_object(self, path: Path, key: str, value: dict[str, Any]) -> Iterator[tuple[str, Feature]]:
+    def _walk_object(self, path: Path, key: str, value: dict[str, Any]) -> Iterator[tuple[str, ResultFeature]]:
         others = {}
         for name, child in islice(value.items(), MAX_ELEMENTS):
             if (*path, name) in self._usual_keys:
@@ -125,7 +125,7 @@ class FeatureExtractor:
             yield f"{key} (keys)", _rank(list(others))
             yield from self._walk_list((*path, "*"), f"{key}.*", list(others.values()))
 
-    def _walk_list(self, path: Path, key: str, items: list[Any]) -> Iterator[tuple[str, Feature]]:
+    def _walk_list(self, path: Path, key: str, items: list[Any]) -> Iterator[tuple[str, ResultFeature]]:
         items = [item for item in items if item is not None]
         types = set(map(type, items))
         if not items:
@@ -145,7 +145,7 @@ class FeatureExtractor:
                 yield from self._walk(path, f"{key}[{index}]", item)
 
 
-def _describe_numbers(key: str, values: Array, *, are_scores: bool = False) -> Iterator[tuple[str, Feature]]:
+def _describe_numbers(key: str, values: Array, *, are_scores: bool = False) -> Iterator[tuple[str, ResultFeature]]:
     if not np.isfinite(values).any():
         return
     is_float = values.dtype.kind == "f"
@@ -153,19 +153,19 @@ def _describe_numbers(key: str, values: Array, *, are_scores: bool = False) -> I
     if len(values) > 1 and (are_scores or is_distribution):
         # Sampling would miss the few classes that have all the mass.
         folded = np.bincount(np.arange(len(values)) % MAX_ELEMENTS, _limit_magnitude(values))
-        yield key, Feature(Measure.FLOATS, folded, label=int(values.argmax()))
+        yield key, ResultFeature(Measure.FLOATS, folded, label=int(values.argmax()))
         return
     sampled = _limit_magnitude(values[:: math.ceil(len(values) / MAX_ELEMENTS)])
     if not is_float:
         label = int(values[0]) if len(values) == 1 else None
-        yield key, Feature(Measure.INTEGERS, sampled, label, is_decision=label in (0, 1))
+        yield key, ResultFeature(Measure.INTEGERS, sampled, label, is_decision=label in (0, 1))
         if len(values) > 1:
             yield key, _rank(values[:MAX_ELEMENTS].tolist())
         return
-    yield key, Feature(Measure.FLOATS, sampled)
+    yield key, ResultFeature(Measure.FLOATS, sampled)
     if 1 < len(values) <= _MAX_TARGETS and not ((sampled >= 0) & (sampled <= 1)).all():
         for index in range(len(values)):
-            yield f"{key}[{index}]", Feature(Measure.FLOATS, sampled[index : index + 1])
+            yield f"{key}[{index}]", ResultFeature(Measure.FLOATS, sampled[index : index + 1])
 
 
 def _limit_magnitude(values: Array) -> Array:
@@ -173,21 +173,21 @@ def _limit_magnitude(values: Array) -> Array:
     return np.asarray(np.where(np.isnan(values), 0, values).astype(np.float64).clip(-_MAX_MAGNITUDE, _MAX_MAGNITUDE))
 
 
-def _describe_text(key: str, text: str) -> Iterator[tuple[str, Feature]]:
+def _describe_text(key: str, text: str) -> Iterator[tuple[str, ResultFeature]]:
     numbers = _NUMBER.findall(text)
     template = _NUMBER.sub("0", text)
     words = template.split()[:MAX_ELEMENTS]
     weights: dict[Hashable, float] = {word: count / len(words) for word, count in Counter(words).items()}
-    yield key, Feature(Measure.LABELS, weights, template, is_decision=not numbers)
+    yield key, ResultFeature(Measure.LABELS, weights, template, is_decision=not numbers)
     for index, digits in enumerate(numbers[:_MAX_TARGETS]):
         number = _parse_number(digits)
-        feature = Feature(Measure.FLOATS, np.array([number / 100 if f"{digits}%" in text else number]))
+        feature = ResultFeature(Measure.FLOATS, np.array([number / 100 if f"{digits}%" in text else number]))
         if digits.isdigit() and f"{digits}%" not in text:  # it may be a class, as in "LABEL_3"
             feature = replace(feature, measure=Measure.INTEGERS, label=int(number))
         yield f"{key} (number {index + 1})", feature
 
 
-def _describe_texts(key: str, items: Sequence[str | bytes]) -> Iterator[tuple[str, Feature]]:
+def _describe_texts(key: str, items: Sequence[str | bytes]) -> Iterator[tuple[str, ResultFeature]]:
     """Rank the texts without their measurements. Integers stay, because they may be part of an ID."""
     numbers = []
 
@@ -201,17 +201,17 @@ def _describe_texts(key: str, items: Sequence[str | bytes]) -> Iterator[tuple[st
     names = [_NUMBER.sub(remove_measurement, text[:_MAX_TEXT_LENGTH]) for text in texts]
     yield key, _rank([zlib.crc32(ascii(name).encode()) for name in names])  # `hash` differs between pods
     if numbers:
-        yield f"{key} (numbers)", Feature(Measure.FLOATS, np.array(numbers[:MAX_ELEMENTS]))
+        yield f"{key} (numbers)", ResultFeature(Measure.FLOATS, np.array(numbers[:MAX_ELEMENTS]))
 
 
 def _parse_number(digits: str) -> float:
     return max(-_MAX_MAGNITUDE, min(float(digits.replace(",", "")), _MAX_MAGNITUDE))
 
 
-def _rank(items: Sequence[Hashable]) -> Feature:
+def _rank(items: Sequence[Hashable]) -> ResultFeature:
     """Weight the items by their reciprocal ranks. The first one is the class."""
     total = sum(1 / rank for rank in range(1, len(items) + 1))
     weights: dict[Hashable, float] = {}
     for rank, item in enumerate(items, 1):
         weights[item] = weights.get(item, 0) + 1 / rank / total
-    return Feature(Measure.RANKING, weights, items[0])
+    return ResultFeature(Measure.RANKING, weights, items[0])

@@ -25,7 +25,7 @@ _MAX_FITTING_VALUES = 2 * 10**10
 
 
 @dataclass(frozen=True)
-class MemberOutputs:
+class MemberPredictions:
     """The class scores of all members for the same rows, with an elementwise rule."""
 
     values: Array

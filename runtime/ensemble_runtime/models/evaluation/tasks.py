@@ -22,7 +22,7 @@ _ANCHOR_ROWS = 256
 
 
 @dataclass(frozen=True)
-class Comparison:
+class PredictionSimilarity:
     """Compares two sets of predictions without labels."""
 
     name: str
@@ -50,12 +50,12 @@ class Comparison:
 
 
 @dataclass(frozen=True)
-class Task:
+class ScoringTask:
     """How one output is scored."""
 
     arrange: Callable[[Sequence[Array]], Array]
     """Converts the output, and its variance if that is separate, into the layout that the metrics take."""
-    comparison: Comparison
+    comparison: PredictionSimilarity
     metrics: Sequence[Metric] = ()
     """The metrics against the labels, the main one first. Empty without labels."""
     surrogate: Metric | None = None
@@ -66,7 +66,7 @@ class Task:
     """Maps predictions to the results of the classes and the worst rows. It needs labels."""
 
 
-def make_task(outputs: Sequence[TensorSpec], rule: Combination, truth: Array | None, served: Array) -> Task:
+def make_task(outputs: Sequence[TensorSpec], rule: Combination, truth: Array | None, served: Array) -> ScoringTask:
     """Return the task of an output.
 
     Args:
@@ -80,19 +80,23 @@ def make_task(outputs: Sequence[TensorSpec], rule: Combination, truth: Array | N
     votes = rule_traits(rule.rule).votes
     match output.kind:
         case OutputKind.DETECTION:
-            boxes = Comparison("agreement", lambda p: p * (p[..., 4:5] >= _MIN_BOX_SCORE), metrics.compare_boxes)
+            boxes = PredictionSimilarity(
+                "agreement", lambda p: p * (p[..., 4:5] >= _MIN_BOX_SCORE), metrics.compare_boxes
+            )
             if truth is None:
-                return Task(_first, boxes)
+                return ScoringTask(_first, boxes)
             break_down = partial(breakdown.break_down_boxes, truth, _MIN_BOX_SCORE)
-            return Task(_first, boxes, metrics.box_average_precision(truth), break_down=break_down)
+            return ScoringTask(_first, boxes, metrics.box_average_precision(truth), break_down=break_down)
         case OutputKind.EMBEDDING:
             is_concatenated = served.shape[-1] != output.shape[-1]
             name = "similarityCorrelation" if is_concatenated else "cosineSimilarity"
             summarize = _similarities_to_anchors if is_concatenated else to_unit_length
-            return Task(_first, Comparison(name, summarize, lambda a, b: mean_per_row((a * b).sum(axis=-1))))
+            return ScoringTask(
+                _first, PredictionSimilarity(name, summarize, lambda a, b: mean_per_row((a * b).sum(axis=-1)))
+            )
         case OutputKind.QUANTILES:
             scores = () if truth is None else metrics.quantile_scores(truth, output.quantiles or ())
-            return Task(partial(_move_axis_last, output), _compare_values(np.asarray), scores)
+            return ScoringTask(partial(_move_axis_last, output), _compare_values(np.asarray), scores)
         case OutputKind.SEGMENTATION:
             return _make_segmentation_task(output, truth, threshold)
         case OutputKind.MULTI_LABEL:
@@ -100,7 +104,7 @@ def make_task(outputs: Sequence[TensorSpec], rule: Combination, truth: Array | N
     if spread := next((s for s in outputs if s.kind in (OutputKind.VARIANCE, OutputKind.MEAN_VARIANCE)), None):
         means = partial(np.take, indices=0, axis=-1)
         scores = () if truth is None else (*metrics.gaussian_scores(truth), *metrics.regression_errors(truth, means))
-        return Task(partial(_to_mean_and_variance, spread), _compare_values(means), scores)
+        return ScoringTask(partial(_to_mean_and_variance, spread), _compare_values(means), scores)
     if output.has_probabilities or rule.predictions is not Predictions.VALUES:
         return _make_classification_task(output, truth, threshold, served, votes=votes)
     if output.labels and votes:
@@ -108,32 +112,32 @@ def make_task(outputs: Sequence[TensorSpec], rule: Combination, truth: Array | N
     return _make_regression_task(truth)
 
 
-def _make_vote_task(truth: Array | None) -> Task:
+def _make_vote_task(truth: Array | None) -> ScoringTask:
     comparison = _compare_classes(np.rint)
     if truth is None:
-        return Task(_first, comparison)
+        return ScoringTask(_first, comparison)
     break_down = partial(breakdown.break_down_votes, truth)
-    return Task(_first, comparison, (metrics.accuracy(truth, np.rint),), break_down=break_down)
+    return ScoringTask(_first, comparison, (metrics.accuracy(truth, np.rint),), break_down=break_down)
 
 
-def _make_regression_task(truth: Array | None) -> Task:
+def _make_regression_task(truth: Array | None) -> ScoringTask:
     comparison = _compare_values(np.asarray)
     if truth is None:
-        return Task(_first, comparison)
+        return ScoringTask(_first, comparison)
     break_down = partial(breakdown.break_down_values, truth)
-    return Task(_first, comparison, metrics.regression_errors(truth), break_down=break_down)
+    return ScoringTask(_first, comparison, metrics.regression_errors(truth), break_down=break_down)
 
 
 def _make_classification_task(
     output: TensorSpec, truth: Array | None, threshold: float, served: Array, *, votes: bool
-) -> Task:
+) -> ScoringTask:
     def arrange(arrays: Sequence[Array]) -> Array:
         scores = _move_axis_last(output, arrays)
         return scores[..., -1:] if output.kind is OutputKind.BINARY else scores
 
     decide = partial(_choose_classes, threshold=threshold)
     if truth is None:
-        return Task(arrange, _compare_classes(decide), is_classifier=True)
+        return ScoringTask(arrange, _compare_classes(decide), is_classifier=True)
     scores, predictions = [metrics.accuracy(truth, decide)], arrange([served])
     surrogate = metrics.brier_score(truth)
     if predictions.shape[-1] <= 2:
@@ -142,37 +146,39 @@ def _make_classification_task(
         scores.append(metrics.log_loss(truth))
         surrogate = surrogate if votes else scores[-1]
     break_down = partial(breakdown.break_down_scores, truth, decide)
-    return Task(arrange, _compare_classes(decide), scores, surrogate, is_classifier=True, break_down=break_down)
+    return ScoringTask(arrange, _compare_classes(decide), scores, surrogate, is_classifier=True, break_down=break_down)
 
 
-def _make_multi_label_task(output: TensorSpec, truth: Array | None, threshold: float) -> Task:
+def _make_multi_label_task(output: TensorSpec, truth: Array | None, threshold: float) -> ScoringTask:
     def decide(probabilities: Array) -> Array:
         return probabilities > threshold
 
     arrange, comparison = partial(_move_axis_last, output), _compare_classes(decide)
     if truth is None:
-        return Task(arrange, comparison)
+        return ScoringTask(arrange, comparison)
     f1_scores = metrics.f1_scores(truth, decide)
     are_regions = len(output.shape) > 2  # they overlap, in an image or a volume
     break_down = partial(breakdown.break_down_labels, truth, threshold, are_regions=are_regions)
     if are_regions:
         overlaps = metrics.overlap_scores(lambda p: metrics.count_label_overlap(decide(p), truth))
-        return Task(arrange, comparison, (*overlaps, *f1_scores), break_down=break_down)
+        return ScoringTask(arrange, comparison, (*overlaps, *f1_scores), break_down=break_down)
     per_label = metrics.log_loss(truth)
     log_loss = Metric(per_label.name, lambda p: per_label.measure(p[..., None]), False)
     scores = (*f1_scores, metrics.label_average_precision(truth), log_loss)
-    return Task(arrange, comparison, scores, log_loss, break_down=break_down)
+    return ScoringTask(arrange, comparison, scores, log_loss, break_down=break_down)
 
 
-def _make_segmentation_task(output: TensorSpec, truth: Array | None, threshold: float) -> Task:
+def _make_segmentation_task(output: TensorSpec, truth: Array | None, threshold: float) -> ScoringTask:
     def to_mask(arrays: Sequence[Array]) -> Array:
         mask = np.rint(arrays[0]) if output.labels else _choose_classes(_move_axis_last(output, arrays), threshold)
         return mask.astype(np.int32)
 
     if truth is None:
-        return Task(to_mask, _compare_classes(np.asarray))
+        return ScoringTask(to_mask, _compare_classes(np.asarray))
     overlaps = metrics.overlap_scores(lambda mask: metrics.count_mask_overlap(mask, truth))
-    return Task(to_mask, _compare_classes(np.asarray), overlaps, break_down=partial(breakdown.break_down_masks, truth))
+    return ScoringTask(
+        to_mask, _compare_classes(np.asarray), overlaps, break_down=partial(breakdown.break_down_masks, truth)
+    )
 
 
 def _first(arrays: Sequence[Array]) -> Array:
@@ -197,12 +203,14 @@ def _to_mean_and_variance(spec: TensorSpec, arrays: Sequence[Array]) -> Array:
     return pairs
 
 
-def _compare_classes(decide: Callable[[Array], Array]) -> Comparison:
-    return Comparison("agreement", decide, lambda one, other: mean_per_row(one == other))
+def _compare_classes(decide: Callable[[Array], Array]) -> PredictionSimilarity:
+    return PredictionSimilarity("agreement", decide, lambda one, other: mean_per_row(one == other))
 
 
-def _compare_values(point: Callable[[Array], Array]) -> Comparison:
-    return Comparison("distance", point, lambda a, b: mean_per_row((a.astype(np.float64) - b) ** 2), is_distance=True)
+def _compare_values(point: Callable[[Array], Array]) -> PredictionSimilarity:
+    return PredictionSimilarity(
+        "distance", point, lambda a, b: mean_per_row((a.astype(np.float64) - b) ** 2), is_distance=True
+    )
 
 
 def _similarities_to_anchors(embeddings: Array) -> Array:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from ensemble_runtime.checks.member_outputs import describe_mismatch, split_rows
 from ensemble_runtime.checks.samples import SampleBatch, Samples, decode_samples, encode_samples
 from ensemble_runtime.checks.tolerances import get_tolerance
 from ensemble_runtime.config import Member, Precision, RuntimeConfig
@@ -23,7 +24,6 @@ from ensemble_runtime.data.storage.cache import FetchedModel, verified_path
 from ensemble_runtime.models.backends.base import Model, dtype_of
 from ensemble_runtime.models.backends.checks import find_working_length
 from ensemble_runtime.models.engines.autotune import make_varied_batch
-from ensemble_runtime.models.members.comparison import describe_mismatch, split_rows
 from ensemble_runtime.models.members.expectations import (
     Batch,
     Expectation,

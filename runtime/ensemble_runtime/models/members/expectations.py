@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ensemble_runtime.checks import tolerances
+from ensemble_runtime.checks.member_outputs import Row, describe_mismatch, split_rows
 from ensemble_runtime.checks.samples import SampleBatch, Samples
 from ensemble_runtime.checks.subsets import match_subset
 from ensemble_runtime.checks.tolerances import Tolerance, get_tolerance
@@ -15,7 +16,6 @@ from ensemble_runtime.config import DeviceKind, Member, Precision, RuntimeConfig
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.models.backends.base import Array, dtype_of
 from ensemble_runtime.models.backends.registry import get_backend
-from ensemble_runtime.models.members.comparison import Row, describe_mismatch, split_rows
 from ensemble_runtime.models.members.stacked_inputs import StackedInput
 
 Batch = Sequence[Array]

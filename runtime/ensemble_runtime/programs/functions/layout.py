@@ -60,7 +60,7 @@ class Form(StrEnum):
 
 
 class Matrix(_Stored):
-    """Features whose number may change with a retraining; see `functions.matrices`."""
+    """Features whose number may change with a retraining; see `functions.tensors.values`."""
 
     width: int
     capacity: int
@@ -170,7 +170,7 @@ class Call(_Stored):
 
 
 class TokenPadding(_Stored):
-    """The way to lengthen some tokens without changing an output; see `functions.padding`."""
+    """The way to lengthen some tokens without changing an output; see `functions.tensors.padding`."""
 
     fills: dict[str, int]
     """The value that is appended to each tensor whose first axis after the batch axis counts tokens."""

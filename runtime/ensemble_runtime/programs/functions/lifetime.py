@@ -25,7 +25,7 @@ from enum import IntEnum, auto
 from pathlib import Path
 from typing import Any
 
-from ensemble_runtime.programs.functions.event_loop import finish_tasks
+from ensemble_runtime.programs.functions.process.event_loop import finish_tasks
 from ensemble_runtime.programs.functions.project.entry import find_project_app
 from ensemble_runtime.programs.functions.project.scratch import is_in_scratch
 

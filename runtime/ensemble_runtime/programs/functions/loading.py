@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
-from ensemble_runtime.programs.functions.batched import BatchedFunctions
-from ensemble_runtime.programs.functions.generators import list_unseeded_generators, reseed_generators, watch_seeds
 from ensemble_runtime.programs.functions.predict.transform import PredictFunction
-from ensemble_runtime.programs.functions.single_records import ItemFunctions
-from ensemble_runtime.programs.functions.time_zone import apply_time_zone
+from ensemble_runtime.programs.functions.process.generators import (
+    list_unseeded_generators,
+    reseed_generators,
+    watch_seeds,
+)
+from ensemble_runtime.programs.functions.process.time_zone import apply_time_zone
+from ensemble_runtime.programs.functions.separate.batched import BatchedFunctions
+from ensemble_runtime.programs.functions.separate.single_records import ItemFunctions
 from ensemble_runtime.programs.transforms.base import Transform, TransformContext
 
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from ensemble_runtime.programs.functions.layout import Form, Structure
 from ensemble_runtime.programs.functions.serialization.decoder import decode_tree
-from ensemble_runtime.programs.functions.serialization.encoder import Encoder
+from ensemble_runtime.programs.functions.serialization.encoder import TreeEncoder
 from ensemble_runtime.programs.functions.serialization.tensors import DTYPES, pack_tensors, unpack_tensors
 from ensemble_runtime.programs.transforms.base import Array
 
@@ -176,7 +176,7 @@ class _Flattener:
         is_cache = self.is_output and type(value).__name__.endswith("Cache")
         if is_cache or not self.keeps_objects:
             return _NONE
-        encoder = Encoder()
+        encoder = TreeEncoder()
         try:
             tree = encoder.encode(value)
         except TypeError:
@@ -214,7 +214,7 @@ def serialize(structure: Structure, leaves: Sequence[Any], classes: dict[str, ty
     Raises:
         TypeError: A leaf holds an object that cannot travel.
     """
-    encoder = Encoder()
+    encoder = TreeEncoder()
     tree = encoder.encode((structure.model_dump(exclude_defaults=True), list(leaves)))
     if classes is not None:
         encoder.encode(_list_classes(structure))

@@ -15,19 +15,18 @@ from ensemble_runtime.data.tables.sent_records import Params
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.models.devices.placement import apply_placement
-from ensemble_runtime.programs.functions.archive import PLACEMENT_KEY, read_archive, read_layout
-from ensemble_runtime.programs.functions.http_errors import read_raised_status
+from ensemble_runtime.programs.functions.inputs.record_arguments import Items, RecordArguments, join_tensors
+from ensemble_runtime.programs.functions.inputs.sent_frames import build_frame
+from ensemble_runtime.programs.functions.inputs.sent_records import RecordReader, SentRecord, read_record_layout
+from ensemble_runtime.programs.functions.inputs.tables import SentTable
 from ensemble_runtime.programs.functions.layout import CLASSES_KEY, EnsembleLayout, Record
-from ensemble_runtime.programs.functions.records import Items, RecordArguments, join_tensors
-from ensemble_runtime.programs.functions.result_writer import RecordResult, ResultWriter
-from ensemble_runtime.programs.functions.row_order import PermutedRowsError
-from ensemble_runtime.programs.functions.rows import RowCodec, UnfitValueError
-from ensemble_runtime.programs.functions.sample_nulls import read_record_layout
-from ensemble_runtime.programs.functions.sent_frames import build_frame
-from ensemble_runtime.programs.functions.sent_records import RecordReader, SentRecord
-from ensemble_runtime.programs.functions.signatures import has_params, unwrap_function
-from ensemble_runtime.programs.functions.surroundings import Surroundings
-from ensemble_runtime.programs.functions.tables import SentTable
+from ensemble_runtime.programs.functions.pickled.archive import PLACEMENT_KEY, read_archive, read_layout
+from ensemble_runtime.programs.functions.pickled.signatures import has_params, unwrap_function
+from ensemble_runtime.programs.functions.process.surroundings import Surroundings
+from ensemble_runtime.programs.functions.results.http_errors import read_raised_status
+from ensemble_runtime.programs.functions.results.row_order import PermutedRowsError
+from ensemble_runtime.programs.functions.results.writer import RecordResult, ResultWriter
+from ensemble_runtime.programs.functions.tensors.rows import RowCodec, UnfitValueError
 from ensemble_runtime.programs.transforms.base import (
     InvalidItemError,
     Tensors,
@@ -37,7 +36,7 @@ from ensemble_runtime.programs.transforms.base import (
     add_batch_axis,
     take_row,
 )
-from ensemble_runtime.programs.transforms.records import RecordTransform, RunContext
+from ensemble_runtime.programs.transforms.worker_interface import RecordTransform, RunContext
 from ensemble_runtime.util.variables import apply_variables
 
 _MAX_MESSAGE_CHARACTERS = 1000
@@ -157,7 +156,7 @@ class RecordFailure(NamedTuple):
     """The position of the record at fault in its request, if that is known."""
 
 
-class BatchResult(NamedTuple):
+class VectorizedResults(NamedTuple):
     """The results of a request to batched preprocessing functions, in the forms that it needs."""
 
     texts: list[bytes] | None
@@ -165,7 +164,7 @@ class BatchResult(NamedTuple):
     """They have a batch axis."""
 
 
-RequestOutcome = list[RecordResult] | BatchResult | RecordFailure
+RequestOutcome = list[RecordResult] | VectorizedResults | RecordFailure
 Requests = Sequence[Sequence[RecordArguments]]
 """The records of each request."""
 
@@ -208,7 +207,7 @@ class SavedRecordFunctions(SavedFunctions, RecordTransform):
         (outcome,) = self.run_requests([list(map(self.read_tensors, items))], context)
         if isinstance(outcome, RecordFailure):
             raise outcome.error
-        if isinstance(outcome, BatchResult):
+        if isinstance(outcome, VectorizedResults):
             return [take_row(outcome.tensors or {}, row) for row in range(len(items))]
         return [result.tensors or {} for result in outcome]
 

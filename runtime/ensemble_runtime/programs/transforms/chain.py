@@ -25,7 +25,7 @@ from ensemble_runtime.programs.transforms.base import (
     TransformError,
     take_row,
 )
-from ensemble_runtime.programs.transforms.checks import check_row_lengths, conform_tensors, convert_errors
+from ensemble_runtime.programs.transforms.validation import check_row_lengths, conform_tensors, convert_errors
 
 _END: Any = object()
 

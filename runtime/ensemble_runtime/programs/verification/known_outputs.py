@@ -8,7 +8,7 @@ from ensemble_runtime.checks.outputs import relative_difference
 from ensemble_runtime.checks.results import decode_texts
 from ensemble_runtime.checks.tolerances import COMPILED_HALF, FP32
 from ensemble_runtime.programs.transforms.base import Tensors
-from ensemble_runtime.programs.transforms.records import CallSample, MemberCall, Members, Place, are_equal_rows
+from ensemble_runtime.programs.transforms.worker_interface import CallSample, MemberCall, Members, Place, are_equal_rows
 
 
 class KnownOutputs(Members):

@@ -8,7 +8,7 @@ from ensemble_runtime.checks.requests import StoredRequest
 from ensemble_runtime.config.transforms.base import format_member_output, is_member_output
 from ensemble_runtime.programs.transforms.base import InvalidItemError, Tensors, TransformError, take_row
 from ensemble_runtime.programs.transforms.chain import Chain, count_rows, unpad_texts
-from ensemble_runtime.programs.transforms.records import RunContext, find_predict_function
+from ensemble_runtime.programs.transforms.worker_interface import RunContext, find_predict_function
 from ensemble_runtime.programs.verification.known_outputs import KnownOutputs
 
 

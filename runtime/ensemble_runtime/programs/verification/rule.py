@@ -6,12 +6,12 @@ import logging
 from collections.abc import Callable, Sequence
 
 from ensemble_runtime.checks import tolerances
+from ensemble_runtime.checks.member_outputs import Row, describe_mismatch, split_rows
 from ensemble_runtime.checks.samples import SampleBatch, Samples
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.errors import VerificationError
 from ensemble_runtime.models.backends.base import Array
 from ensemble_runtime.models.backends.checks import summarize_error
-from ensemble_runtime.models.members.comparison import Row, describe_mismatch, split_rows
 from ensemble_runtime.programs.verification.digests import hash_rule
 
 logger = logging.getLogger(__name__)

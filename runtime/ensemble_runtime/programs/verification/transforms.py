@@ -27,7 +27,7 @@ from ensemble_runtime.data.storage.cache import FetchedModel, verified_path
 from ensemble_runtime.errors import VerificationError
 from ensemble_runtime.programs.transforms.base import InvalidItemError
 from ensemble_runtime.programs.transforms.chain import Chain
-from ensemble_runtime.programs.transforms.checks import check_row_lengths, conform_tensors
+from ensemble_runtime.programs.transforms.validation import check_row_lengths, conform_tensors
 from ensemble_runtime.programs.verification.digests import hash_transforms
 from ensemble_runtime.programs.verification.known_outputs import KnownOutputs
 from ensemble_runtime.programs.verification.replay import Replay

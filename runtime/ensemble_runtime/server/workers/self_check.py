@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from ensemble_runtime.checks.member_outputs import Row, split_rows
 from ensemble_runtime.checks.samples import Samples, read_samples
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.formats import format_info
@@ -21,7 +22,6 @@ from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.models.backends.base import Array, Model
 from ensemble_runtime.models.backends.checks import classify_error, summarize_error
 from ensemble_runtime.models.engines.tuning_cache import TuningCache
-from ensemble_runtime.models.members.comparison import Row, split_rows
 from ensemble_runtime.models.members.cpu_comparison import CpuComparison
 from ensemble_runtime.models.members.expectations import Batch, Expectation, StoredRows, UnverifiableError
 from ensemble_runtime.server.shm.arena import Arena

@@ -8,7 +8,7 @@ from ensemble_runtime.util.images.image_files import Size
 
 
 @dataclass(frozen=True, slots=True)
-class Placement:
+class PhotoCrop:
     """The place of one input in a photo.
 
     Attributes:

@@ -24,8 +24,8 @@ from sklearn.preprocessing import StandardScaler
 
 import ensemblectl
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.programs.functions.archive import read_archive
-from ensemble_runtime.programs.functions.member import SavedCallable
+from ensemble_runtime.programs.functions.pickled.archive import read_archive
+from ensemble_runtime.programs.functions.pickled.member import SavedCallable
 from ensemblectl.saving.checking import remedies
 from ensemblectl.saving.checking.check import VerificationError
 from ensemblectl.saving.errors import SaveError
@@ -54,7 +54,7 @@ ensemblectl.save("saved", {"m": lambda frame: frame.to_numpy()}, combine, data=[
 CALL_IN_A_THREAD = """
 import json, zipfile
 from concurrent.futures import ThreadPoolExecutor
-from ensemble_runtime.programs.functions.archive import read_archive
+from ensemble_runtime.programs.functions.pickled.archive import read_archive
 
 _, objects = read_archive(zipfile.Path("saved/functions.zip"), 1)
 print(json.dumps(ThreadPoolExecutor().submit(objects["combine"], None, None).result()))

@@ -17,7 +17,7 @@ from sklearn.linear_model import LinearRegression
 
 import ensemblectl
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
-from ensemble_runtime.programs.functions.archive import read_archive
+from ensemble_runtime.programs.functions.pickled.archive import read_archive
 from ensemblectl.util import messages
 from support.saving import read_spec
 
@@ -38,7 +38,7 @@ def scale(x):
 """
 LOAD_FUNCTIONS = """
 import json, sys, zipfile
-from ensemble_runtime.programs.functions.archive import read_archive
+from ensemble_runtime.programs.functions.pickled.archive import read_archive
 _, objects = read_archive(zipfile.Path(sys.argv[1]), 1)
 print(json.dumps([objects["preprocess"][0]({"x": 3.0}).tolist(), "sklearn" in sys.modules]))
 """

@@ -41,13 +41,13 @@ from ensemble_runtime.models.engines.pipelines.direct import compile_methods
 from ensemble_runtime.models.engines.registry import ENGINES, load_engine
 from ensemble_runtime.models.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.models.members.loader import load_bare_reference
-from ensemble_runtime.programs.functions.domains import declare_domains
 from ensemble_runtime.programs.functions.predict.router import RecordCalls, Router
 from ensemble_runtime.programs.functions.predict.routes import list_routes
 from ensemble_runtime.programs.functions.predict.state import ModelState
-from ensemble_runtime.programs.functions.rows import RowCodec
-from ensemble_runtime.programs.transforms.records import Members
+from ensemble_runtime.programs.functions.tensors.domains import declare_domains
+from ensemble_runtime.programs.functions.tensors.rows import RowCodec
 from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
+from ensemble_runtime.programs.transforms.worker_interface import Members
 from ensemblectl.util.manifests.files import read_manifest
 from support.library_warnings import IGNORE_LIBRARY_WARNINGS
 from support.seeds import read_seed

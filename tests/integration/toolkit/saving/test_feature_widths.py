@@ -11,7 +11,7 @@ from sklearn.preprocessing import OneHotEncoder
 
 import ensemblectl
 from ensemble_runtime.programs.functions.layout import Form, Leaf, Matrix
-from ensemble_runtime.programs.functions.matrices import decode_matrix, encode_matrix
+from ensemble_runtime.programs.functions.tensors.values import decode_matrix, encode_matrix
 from ensemblectl import Ensemble
 
 

@@ -14,7 +14,7 @@ from torch import nn
 import ensemblectl
 from ensemble_runtime.checks.samples import read_samples
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.programs.functions.archive import read_archive
+from ensemble_runtime.programs.functions.pickled.archive import read_archive
 from ensemblectl.saving.checking import remedies
 from ensemblectl.saving.checking.check import ServerCheck
 from ensemblectl.saving.formats import guards

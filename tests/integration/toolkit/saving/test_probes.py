@@ -20,9 +20,9 @@ from sklearn.linear_model import LinearRegression
 import ensemblectl
 from ensemble_runtime.checks.samples import read_samples
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.programs.functions.archive import read_archive
+from ensemble_runtime.programs.functions.inputs.record_arguments import Items
 from ensemble_runtime.programs.functions.layout import EnsembleLayout
-from ensemble_runtime.programs.functions.records import Items
+from ensemble_runtime.programs.functions.pickled.archive import read_archive
 from ensemblectl.saving.checking import remedies
 from ensemblectl.saving.checking.check import VerificationError
 from ensemblectl.saving.running import prober

@@ -13,7 +13,7 @@ from sklearn.base import BaseEstimator
 from torch import nn
 
 import ensemblectl
-from ensemble_runtime.programs.functions.archive import read_archive
+from ensemble_runtime.programs.functions.pickled.archive import read_archive
 from support.saving import assert_serves
 
 

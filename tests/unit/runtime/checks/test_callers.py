@@ -5,14 +5,14 @@ import pytest
 
 from ensemble_runtime.checks import tolerances
 from ensemble_runtime.checks.differences import ValuePair, summarize_differences
+from ensemble_runtime.checks.member_outputs import describe_mismatch, split_rows
 from ensemble_runtime.checks.outputs import are_outputs_close, measure_tree_scale, relative_difference
 from ensemble_runtime.checks.targets import separate_targets
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.models.engines.autotune import ModelBenchmark
 from ensemble_runtime.models.engines.guard import EngineGuard
 from ensemble_runtime.models.engines.tuning_cache import TuningCache
-from ensemble_runtime.models.evaluation.agreement import Agreement
-from ensemble_runtime.models.members.comparison import describe_mismatch, split_rows
+from ensemble_runtime.models.evaluation.agreement import OutputAgreement
 from ensemble_runtime.models.partition.trial import ReferenceBatch, mismatch
 from ensemblectl.checking.verify.item_results import measure_difference
 
@@ -88,7 +88,7 @@ def passes_agreement(expected, actual, tolerance):
         devices=[{"name": "d", "kind": "CPU", "type": "cpu-1", "memoryBytes": 1}],
         cells=[{"device": "d", "member": "m", "batchSize": 4}],
     )
-    return Agreement(config, tolerance.relative, [expected]).find_agreeing_rows([expected], [actual]).all()
+    return OutputAgreement(config, tolerance.relative, [expected]).find_agreeing_rows([expected], [actual]).all()
 
 
 def passes_tree_tuning(expected, actual, tolerance):

@@ -17,8 +17,8 @@ from ensemble_runtime.checks import tolerances
 from ensemble_runtime.checks.results import PairedValues
 from ensemble_runtime.data.tables.json_values import MAX_DEPTH, JsonValueError, dump_json
 from ensemble_runtime.data.tables.value_types import load_value
+from ensemble_runtime.programs.functions.inputs.record_arguments import Items
 from ensemble_runtime.programs.functions.layout import Record
-from ensemble_runtime.programs.functions.records import Items
 from ensemblectl.checking.verify.flips import judge_flips
 from ensemblectl.saving.reading.records.value_types import describe_values
 from ensemblectl.saving.reading.sample import encode_sample, read_sample

@@ -11,8 +11,8 @@ import pytest
 
 import ensemblectl
 from ensemble_runtime.programs.transforms.base import InvalidItemError
-from ensemble_runtime.programs.transforms.records import WHOLE_RESULT, Members, RunContext, UnfitResultError
 from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
+from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT, Members, RunContext, UnfitResultError
 from ensemble_runtime.server.gateway.telemetry.record_columns import RECORD_SPEC, view_inputs, view_results
 from ensemblectl.util.manifests.files import read_manifest
 

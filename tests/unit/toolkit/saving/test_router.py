@@ -14,8 +14,8 @@ from ensemble_runtime.programs.functions.predict import state as state_module
 from ensemble_runtime.programs.functions.predict.methods import route_method
 from ensemble_runtime.programs.functions.predict.state import ModelState
 from ensemble_runtime.programs.functions.predict.weights import MAX_COMPARED_BYTES
-from ensemble_runtime.programs.transforms.records import Members, Place, RunContext
 from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
+from ensemble_runtime.programs.transforms.worker_interface import Members, Place, RunContext
 from ensemblectl.util.manifests.files import read_manifest
 from support.seeds import read_seed
 

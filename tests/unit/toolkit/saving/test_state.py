@@ -19,9 +19,9 @@ import pytest
 import ensemblectl
 from ensemble_runtime.config.transforms.spec import count_transform_workers
 from ensemble_runtime.errors import ModelUnavailableError
-from ensemble_runtime.programs.functions import generators
-from ensemble_runtime.programs.functions.archive import read_archive
-from ensemble_runtime.programs.functions.time_zone import apply_time_zone
+from ensemble_runtime.programs.functions.pickled.archive import read_archive
+from ensemble_runtime.programs.functions.process import generators
+from ensemble_runtime.programs.functions.process.time_zone import apply_time_zone
 from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
 from ensemblectl.saving.observing.arguments import read_arguments
 from ensemblectl.saving.observing.predict.reference import run_reference

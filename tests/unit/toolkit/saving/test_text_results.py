@@ -7,7 +7,7 @@ import pytest
 
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
-from ensemble_runtime.programs.functions.result_writer import ResultWriter
+from ensemble_runtime.programs.functions.results.writer import ResultWriter
 from ensemble_runtime.programs.transforms.base import InvalidItemError
 
 SPEC = ItemSpec.model_validate({"name": "text", "datatype": "BYTES", "shape": [], "maxBytes": 2**20})

@@ -8,9 +8,9 @@ import pytest
 from ensemble_runtime.data.tables.file_values import FileContent
 from ensemble_runtime.data.tables.json_values import JsonValueError
 from ensemble_runtime.data.tables.value_types import restore_value
-from ensemble_runtime.programs.functions.http_errors import read_returned_status
-from ensemble_runtime.programs.functions.result_json import ResultDumper, ResultTooLargeError
-from ensemble_runtime.programs.functions.uploads import TemporaryFiles
+from ensemble_runtime.programs.functions.inputs.uploads import TemporaryFiles
+from ensemble_runtime.programs.functions.results.http_errors import read_returned_status
+from ensemble_runtime.programs.functions.results.writer import ResultDumper, ResultTooLargeError
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.records.value_types import describe_values
 
@@ -70,7 +70,7 @@ def test_files_of_a_record_are_neighbors_and_are_written_once(files):
 
 
 def test_number_of_files_has_a_limit(files, monkeypatch):
-    monkeypatch.setattr("ensemble_runtime.programs.functions.uploads._MAX_FILES", 2)
+    monkeypatch.setattr("ensemble_runtime.programs.functions.inputs.uploads._MAX_FILES", 2)
     with pytest.raises(ValueError, match="at most 2 files"):
         files.provide("scans", 3 * [FileContent(b"")])
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from ensemble_runtime.programs.functions.adapters import forward_record, preprocess_forwarded, zip_columns
 from ensemble_runtime.programs.functions.layout import Record
+from ensemble_runtime.programs.functions.pickled.adapters import forward_record, preprocess_forwarded, zip_columns
 from ensemblectl.saving.errors import (
     DependenceError,
     LastFunctionError,

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from ensemble_runtime.programs.functions.adapters import call_without_gradients
 from ensemble_runtime.programs.functions.layout import PredictLayout, Record
+from ensemble_runtime.programs.functions.pickled.adapters import call_without_gradients
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.definition import Definition, read_models
 

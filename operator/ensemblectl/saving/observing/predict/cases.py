@@ -7,15 +7,15 @@ from collections.abc import Sequence
 
 from ensemble_runtime.checks.requests import RowBatch, StoredRequest
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
-from ensemble_runtime.programs.functions.member import predict_rows
+from ensemble_runtime.programs.functions.pickled.member import predict_rows
 from ensemble_runtime.programs.functions.predict.router import RecordCalls, Router
 from ensemble_runtime.programs.functions.predict.routes import list_routes
-from ensemble_runtime.programs.functions.rows import RowCodec
 from ensemble_runtime.programs.functions.structures import pad_rows
+from ensemble_runtime.programs.functions.tensors.rows import RowCodec
 from ensemble_runtime.programs.transforms.base import Tensors, slice_rows
 from ensemble_runtime.programs.transforms.chain import count_rows
-from ensemble_runtime.programs.transforms.checks import conform_tensors
-from ensemble_runtime.programs.transforms.records import MemberCall, Members, Place
+from ensemble_runtime.programs.transforms.validation import conform_tensors
+from ensemble_runtime.programs.transforms.worker_interface import MemberCall, Members, Place
 from ensemblectl.saving.observing.cases import stack_results
 from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
 from ensemblectl.saving.observing.predict.results import compute_results

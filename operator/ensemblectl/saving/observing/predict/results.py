@@ -10,8 +10,8 @@ from ensemble_runtime.checks.results import PairedValues
 from ensemble_runtime.checks.tolerances import Tolerance
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.programs.functions.project.entry import find_project_app
-from ensemble_runtime.programs.functions.result_values import split_result
-from ensemble_runtime.programs.functions.values import has_names
+from ensemble_runtime.programs.functions.results.conversion import split_result
+from ensemble_runtime.programs.functions.tensors.values import has_names
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.records.plain_results import Result, find_family
 from ensemblectl.saving.reading.sample import Sample

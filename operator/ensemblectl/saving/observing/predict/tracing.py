@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any
 
 from ensemble_runtime.models.devices.placement import ON_CPU, Placement, apply_placement, load_pickle
-from ensemble_runtime.programs.functions.archive import MODULES_KEY
 from ensemble_runtime.programs.functions.layout import MODELS_KEY
+from ensemble_runtime.programs.functions.pickled.archive import MODULES_KEY
 from ensemble_runtime.programs.functions.predict.arguments import needs_gradients
 from ensemble_runtime.programs.functions.predict.methods import CALL, ROUTED_METHODS, Method, route_method
 from ensemble_runtime.programs.functions.predict.state import ModelState

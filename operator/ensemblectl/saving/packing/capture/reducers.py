@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.models.devices.captured_models import load_onnx_session, load_script_module
-from ensemble_runtime.programs.functions.captured_files import (
+from ensemble_runtime.programs.functions.pickled.captured_files import (
     append_to_file,
     connect_database,
     find_handler_stream,
@@ -28,7 +28,7 @@ from ensemble_runtime.programs.functions.captured_files import (
     load_logging,
     load_open_file,
 )
-from ensemble_runtime.programs.functions.keras_models import PicklableKerasModel
+from ensemble_runtime.programs.functions.pickled.keras_models import PicklableKerasModel
 from ensemblectl.saving.packing.capture.findings import get_captures
 from ensemblectl.saving.packing.user_code import is_user_module
 

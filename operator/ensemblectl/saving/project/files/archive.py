@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ensemble_runtime.config.transforms.functions import LARGE_FILE_ROLES, PROJECT_ROLE
-from ensemble_runtime.programs.functions.project.index import INDEX_ENTRY, ProjectIndex, StoredFile, relocate_paths
+from ensemble_runtime.programs.functions.project.index import INDEX_ENTRY, ProjectFile, ProjectIndex, relocate_paths
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.files.rules import Reason
 from ensemblectl.saving.project.files.selection import Selection
@@ -112,7 +112,7 @@ def _to_texts(paths: Collection[Path]) -> tuple[str, ...]:
     return tuple(sorted(map(str, paths)))
 
 
-def _describe_file(path: Path, content: bytes | None, relocated: Sequence[str]) -> StoredFile:
+def _describe_file(path: Path, content: bytes | None, relocated: Sequence[str]) -> ProjectFile:
     if content is None:
         with path.open("rb") as file:
             digest = hashlib.file_digest(file, "sha256").hexdigest()
@@ -121,7 +121,7 @@ def _describe_file(path: Path, content: bytes | None, relocated: Sequence[str]) 
     modified_ns = 0
     with suppress(FileNotFoundError):  # it exists only in the copy
         modified_ns = path.stat().st_mtime_ns
-    return StoredFile(
+    return ProjectFile(
         path=str(path),
         sha256=digest,
         modified_ns=modified_ns,

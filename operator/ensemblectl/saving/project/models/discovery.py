@@ -15,11 +15,10 @@ from typing import Any
 
 from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.programs.functions.layout import ModelIdentity
-from ensemble_runtime.programs.functions.predict.methods import ROUTED_METHODS
+from ensemble_runtime.programs.functions.predict.methods import ROUTED_METHODS, is_torch_tracing
 from ensemble_runtime.programs.functions.predict.recognition import find_class
 from ensemble_runtime.programs.functions.project.fingerprints import compute_fingerprint
 from ensemble_runtime.programs.functions.project.loading import list_project_modules
-from ensemble_runtime.programs.functions.torch_tracing import is_torch_tracing
 from ensemblectl.saving.packing.user_code import is_user_module, is_user_source
 from ensemblectl.saving.project.models.naming import name_models
 from ensemblectl.saving.project.models.weight_sets import WeightSetFinder

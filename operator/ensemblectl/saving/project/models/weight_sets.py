@@ -1,7 +1,7 @@
 """Finds the folds of a network into which the code loads one set of weights after another.
 
 Each set becomes a model of its own, which is a copy of the network with those weights. A server recognizes the set
-before each call; see `functions.predict.weight_sets`.
+before each call; see `functions.predict.recognition`.
 """
 
 from __future__ import annotations

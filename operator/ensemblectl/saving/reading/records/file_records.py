@@ -12,8 +12,13 @@ from typing import Any
 import pandas
 
 from ensemble_runtime.data.tables.file_values import Keys, map_leaves
-from ensemble_runtime.programs.functions.adapters import FILE_FORMS, FILE_KEY, call_with_file, call_with_file_names
-from ensemble_runtime.programs.functions.records import is_null
+from ensemble_runtime.programs.functions.inputs.record_arguments import is_null
+from ensemble_runtime.programs.functions.pickled.adapters import (
+    FILE_FORMS,
+    FILE_KEY,
+    call_with_file,
+    call_with_file_names,
+)
 from ensemblectl.clients.gateway.files import to_object_array
 from ensemblectl.data.readers.json_layouts import transpose_records
 from ensemblectl.util.messages import format_names

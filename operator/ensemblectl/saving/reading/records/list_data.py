@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any
 
 from ensemble_runtime.config.transforms.functions import LIST_KEY
-from ensemble_runtime.programs.functions.adapters import call_with_lists
+from ensemble_runtime.programs.functions.pickled.adapters import call_with_lists
 
 
 def is_list_data(data: Any) -> bool:

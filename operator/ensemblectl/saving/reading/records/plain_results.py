@@ -11,8 +11,8 @@ import numpy as np
 from ensemble_runtime.checks.json_leaves import clear_json_parts
 from ensemble_runtime.data.tables.file_values import capture_files
 from ensemble_runtime.data.tables.json_values import JsonText, dump_json
-from ensemble_runtime.programs.functions.result_values import to_tensor
-from ensemble_runtime.programs.functions.values import DEFAULT_RESULT, name_results
+from ensemble_runtime.programs.functions.results.conversion import to_tensor
+from ensemble_runtime.programs.functions.tensors.values import DEFAULT_RESULT, name_results
 from ensemble_runtime.programs.transforms.base import Array
 
 VaryingKeys = tuple[tuple[str, ...], ...]

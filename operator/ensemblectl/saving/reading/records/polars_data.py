@@ -7,7 +7,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from ensemble_runtime.programs.functions.polars_frames import PolarsFunction, PolarsSchema, convert_to_pandas, is_polars
+from ensemble_runtime.programs.functions.pickled.polars_frames import (
+    PolarsFunction,
+    PolarsSchema,
+    convert_to_pandas,
+    is_polars,
+)
 from ensemblectl.saving.errors import SaveError
 
 _SCHEMA_ROWS = 64

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pandas
 
-from ensemble_runtime.programs.functions.adapters import TEXT_KEY, TextFunction, list_texts
+from ensemble_runtime.programs.functions.pickled.adapters import TEXT_KEY, TextFunction, list_texts
 from ensemblectl.saving.reading.records.polars_data import has_function
 
 

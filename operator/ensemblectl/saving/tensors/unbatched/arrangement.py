@@ -12,7 +12,7 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.programs.functions.layout import Structure, Value
 from ensemble_runtime.programs.functions.structures import pad_rows, serialize
-from ensemble_runtime.programs.functions.values import encode_leaves
+from ensemble_runtime.programs.functions.tensors.values import encode_leaves
 from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.definition import Definition, Kind, Model

@@ -7,7 +7,7 @@ from typing import Any
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.programs.functions.values import DEFAULT_RESULT
+from ensemble_runtime.programs.functions.tensors.values import DEFAULT_RESULT
 from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.records.plain_results import Result, is_json_result

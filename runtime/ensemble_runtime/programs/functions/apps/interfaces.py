@@ -19,7 +19,7 @@ from typing import Any, cast
 from urllib.parse import unquote, unquote_to_bytes
 
 from ensemble_runtime.errors import StartupError
-from ensemble_runtime.programs.functions.event_loop import ignore_tasks, run_awaitable
+from ensemble_runtime.programs.functions.process.event_loop import ignore_tasks, run_awaitable
 from ensemble_runtime.programs.transforms.http_requests import Headers, HttpRequest
 
 Message = dict[str, Any]

@@ -6,9 +6,8 @@ calls to the `router`. A member computes a call only if all of these hold, and o
 
 - The model is as the member was built from it (`state`).
 - The member gets arguments that equal the function's (`arguments` and `routes`).
-- Their values are in the member's domain (`functions.domains`).
+- Their values are in the member's domain (`functions.tensors.domains`).
 - The worker's `Members` choose it. They also decide which calls run on both, to be compared.
 
-`devices` keeps a function with GPU code of its own on a GPU. `whole` has the member of a function without planned
-calls.
+`whole` has the member of a function without planned calls.
 """

@@ -11,8 +11,8 @@ import numpy as np
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.data.tables.frame_columns import NUMBERS_SUFFIX, Column
 from ensemble_runtime.data.tables.frames import get_null, list_categories
+from ensemble_runtime.programs.functions.inputs.record_arguments import is_null
 from ensemble_runtime.programs.functions.layout import Form, Leaf, MemberLayout, PlannedCall
-from ensemble_runtime.programs.functions.records import is_null
 from ensemble_runtime.programs.functions.structures import find_form, flatten_arguments, to_array
 
 _NUMBER_KINDS = "biuf"

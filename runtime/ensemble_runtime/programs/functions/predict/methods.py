@@ -7,12 +7,11 @@ copy or a pickle of the model has nothing of the handler.
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
-
-from ensemble_runtime.programs.functions.torch_tracing import is_torch_tracing
 
 CALL = "__call__"
 ROUTED_METHODS = (CALL, "forward", "predict", "predict_proba", "decision_function")
@@ -142,3 +141,12 @@ def bind_method(model: Any, name: str) -> Method:
 
 def _call_method(model: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
     return getattr(model, name)(*args, **kwargs)
+
+
+def is_torch_tracing() -> bool:
+    """Return whether `torch.jit.trace`, `torch.export` or an ONNX export is running."""
+    compiler = sys.modules.get("torch.compiler")
+    if compiler is None:
+        return False
+    is_exporting = getattr(compiler, "is_compiling", bool)  # torch 2.2 lacks it
+    return sys.modules["torch"]._C._is_tracing() or bool(is_exporting())

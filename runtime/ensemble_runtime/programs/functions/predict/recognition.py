@@ -1,7 +1,12 @@
 """Finds the models of a project that have members, whenever its code loads them.
 
-The planned methods of their classes are watched. The first call of each instance computes its fingerprint, and a
-match attaches it to the router. Any other instance runs on its own method.
+A project creates its models itself, at any time, so the server holds no reference to them. The planned methods of
+their classes are watched instead. The first call of each instance computes its fingerprint, and a match attaches it to
+the router. Any other instance runs on its own method.
+
+Some code loads the weights of one fold after another into the same network. Each set of weights then has a member.
+Its fingerprint is computed only once. After that, a comparison with a copy of its bytes recognizes it, because each
+load changes the versions of the tensors.
 """
 
 from __future__ import annotations
@@ -10,7 +15,7 @@ import gc
 import sys
 import threading
 import weakref
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from operator import attrgetter
@@ -20,8 +25,11 @@ from ensemble_runtime.models.devices.estimator_threads import limit_estimator_th
 from ensemble_runtime.programs.functions.layout import ModelIdentity
 from ensemble_runtime.programs.functions.predict.methods import Handler, Method, route_methods, watch_method
 from ensemble_runtime.programs.functions.predict.router import Router
-from ensemble_runtime.programs.functions.predict.weight_sets import WeightSets
+from ensemble_runtime.programs.functions.predict.state import ModelState
 from ensemble_runtime.programs.functions.project.fingerprints import compute_fingerprint
+
+_MAX_UNKNOWN_SETS = 16
+"""After so many fingerprints without a new member, no further one is computed."""
 
 
 def find_class(module: str, name: str) -> type | None:
@@ -108,3 +116,37 @@ class Recognizer:
         else:
             self._attached[name] = self._router.attach(name, model)
         return True
+
+
+class WeightSets:
+    """The sets that one network has had."""
+
+    def __init__(self, network: Any, identify: Callable[[Any], str | None], router: Router) -> None:
+        """`identify` returns the name of the model that equals the network as it is now."""
+        self._network = network
+        self._identify = identify
+        self._router = router
+        self._states: dict[str, ModelState] = {}
+        """By name, with the least recently used first, which is the next one in a loop over the folds."""
+        self._unknown_sets = 0
+
+    def call_model(self, method: str, own: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return the output of a call; see `methods.Handler`."""
+        name = self._find_known_set() or self._add_set()
+        if name is None:
+            return own(*args, **kwargs)
+        state = self._states[name] = self._states.pop(name)
+        handler = self._router.create_handlers(name, state).get(method)
+        return own(*args, **kwargs) if handler is None else handler(own, args, kwargs)
+
+    def _find_known_set(self) -> str | None:
+        return next((name for name, state in self._states.items() if state.is_unchanged()), None)
+
+    def _add_set(self) -> str | None:
+        if self._unknown_sets >= _MAX_UNKNOWN_SETS:
+            return None
+        name = self._identify(self._network)
+        self._unknown_sets += name is None or name in self._states
+        if name is not None:
+            self._states[name] = ModelState(self._network, is_reloaded=True)
+        return name

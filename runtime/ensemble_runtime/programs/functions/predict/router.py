@@ -18,7 +18,7 @@ from ensemble_runtime.programs.functions.predict.routes import Route
 from ensemble_runtime.programs.functions.predict.state import ModelState
 from ensemble_runtime.programs.functions.structures import flatten_output, to_array
 from ensemble_runtime.programs.transforms.base import Array, Tensors
-from ensemble_runtime.programs.transforms.records import CallSample, MemberCall, Members, Place, are_equal_rows
+from ensemble_runtime.programs.transforms.worker_interface import CallSample, MemberCall, Members, Place, are_equal_rows
 
 _MAX_SHARED_CALLS = 256
 """A loop over folds may be around one over flips or windows, whose outputs then wait for the next fold."""

@@ -1,4 +1,8 @@
-"""The variant of the transform Functions that runs `predict`."""
+"""The variant of the transform Functions that runs `predict`.
+
+Such a function calls its models itself, so it cannot be divided into steps. It runs whole, from a pickle or from its
+source, on the device of its process, and the `router` intercepts the calls that have a member.
+"""
 
 from __future__ import annotations
 
@@ -18,26 +22,26 @@ from ensemble_runtime.config.transforms.spec import Transformable
 from ensemble_runtime.data.tables.file_values import capture_files
 from ensemble_runtime.data.tables.frames import group_rows
 from ensemble_runtime.data.tables.sent_records import Params
-from ensemble_runtime.models.devices.placement import apply_placement
-from ensemble_runtime.programs.functions.archive import PLACEMENT_KEY, read_archive
-from ensemble_runtime.programs.functions.layout import MODELS_KEY, Record
-from ensemble_runtime.programs.functions.predict.devices import prepare_placement
+from ensemble_runtime.errors import DeviceUnavailableError
+from ensemble_runtime.models.devices.placement import Placement, apply_placement
+from ensemble_runtime.programs.functions.inputs.record_arguments import Items, RecordArguments, join_tensors
+from ensemble_runtime.programs.functions.inputs.sent_frames import group_records
+from ensemble_runtime.programs.functions.inputs.sent_records import SentRecord
+from ensemble_runtime.programs.functions.layout import MODELS_KEY, PredictLayout, Record
+from ensemble_runtime.programs.functions.pickled.archive import PLACEMENT_KEY, read_archive
+from ensemble_runtime.programs.functions.pickled.signatures import has_params, unwrap_function
 from ensemble_runtime.programs.functions.predict.recognition import Recognizer
 from ensemble_runtime.programs.functions.predict.router import RecordCalls, ReplacedModelError, Router
 from ensemble_runtime.programs.functions.predict.routes import list_routes
 from ensemble_runtime.programs.functions.predict.state import ModelState
 from ensemble_runtime.programs.functions.predict.whole import stand_for_workers
+from ensemble_runtime.programs.functions.process.surroundings import Surroundings
 from ensemble_runtime.programs.functions.project.entry import get_project_function
 from ensemble_runtime.programs.functions.project.loading import load_project
-from ensemble_runtime.programs.functions.records import Items, RecordArguments, join_tensors
-from ensemble_runtime.programs.functions.result_writer import RecordResult
-from ensemble_runtime.programs.functions.row_order import PermutedRowsError, check_row_order
-from ensemble_runtime.programs.functions.sent_frames import group_records
-from ensemble_runtime.programs.functions.sent_records import SentRecord
-from ensemble_runtime.programs.functions.signatures import has_params, unwrap_function
+from ensemble_runtime.programs.functions.results.row_order import PermutedRowsError, check_row_order
+from ensemble_runtime.programs.functions.results.writer import RecordResult
 from ensemble_runtime.programs.functions.splits import CallsSplit
 from ensemble_runtime.programs.functions.structures import pad_rows
-from ensemble_runtime.programs.functions.surroundings import Surroundings
 from ensemble_runtime.programs.functions.transform import (
     RequestOutcome,
     Requests,
@@ -52,7 +56,7 @@ from ensemble_runtime.programs.transforms.base import (
     TransformError,
 )
 from ensemble_runtime.programs.transforms.chain import count_rows
-from ensemble_runtime.programs.transforms.records import Members, RunContext
+from ensemble_runtime.programs.transforms.worker_interface import Members, RunContext
 from ensemble_runtime.programs.verification.known_outputs import KnownOutputs
 
 _NAME = "predict"
@@ -320,3 +324,21 @@ def _group_by_dtypes(layout: Record, records: Sequence[RecordArguments]) -> Sequ
     if isinstance(records[0], SentRecord):
         return group_records(cast(Sequence[SentRecord], records))
     return group_rows(layout.columns, join_tensors(cast(Sequence[Items], records))) or [range(len(records))]
+
+
+def prepare_placement(layout: PredictLayout, device: str) -> Placement:
+    """Return the placement in which the program is loaded and called. On a GPU, restore the user's TF32 flags.
+
+    Raises:
+        DeviceUnavailableError: torch cannot use the GPU.
+    """
+    if device == "cpu":
+        return Placement(widens_halves=layout.widens_halves)
+    import torch
+
+    if not torch.cuda.is_available():
+        raise DeviceUnavailableError("function 'predict' needs a GPU, which torch cannot use; run `ensemblectl doctor`")
+    if layout.gpu is None:  # the user has added the option `gpu`
+        return Placement(device)
+    torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32 = layout.gpu.tf32_flags
+    return Placement(device, is_original=not layout.gpu.uses_other_gpus)

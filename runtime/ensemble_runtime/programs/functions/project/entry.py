@@ -27,9 +27,9 @@ from ensemble_runtime.programs.functions.apps.interfaces import (
     has_app_arguments,
 )
 from ensemble_runtime.programs.functions.apps.posting import AppFunction
-from ensemble_runtime.programs.functions.event_loop import run_awaitable
+from ensemble_runtime.programs.functions.pickled.signatures import follow_annotations
+from ensemble_runtime.programs.functions.process.event_loop import run_awaitable
 from ensemble_runtime.programs.functions.project.index import Entry
-from ensemble_runtime.programs.functions.signatures import follow_annotations
 
 _OWN_PACKAGES = ("ensemble_operator", "ensemble_runtime", "ensemblectl")
 

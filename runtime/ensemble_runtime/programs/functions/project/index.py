@@ -51,7 +51,7 @@ class Entry(_Stored):
         return f"{self.module}:{self.attribute}{call}"
 
 
-class StoredFile(_Stored):
+class ProjectFile(_Stored):
     """A file of the project, or one from elsewhere."""
 
     path: AbsolutePath
@@ -72,7 +72,7 @@ class ProjectIndex(_Stored):
     entry: Entry
     folder: AbsolutePath | None = None
     """That of the project. The default is the working folder."""
-    files: tuple[StoredFile, ...]
+    files: tuple[ProjectFile, ...]
     listings: dict[AbsolutePath, tuple[str, ...]] = {}
     """Each folder, with its entries in the order of the file system of `save`."""
     left_out: tuple[AbsolutePath, ...] = ()

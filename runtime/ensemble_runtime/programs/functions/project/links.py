@@ -6,11 +6,11 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+from ensemble_runtime.programs.functions.process.surroundings import ANY_FILE, Surroundings, describe_unkept_path
 from ensemble_runtime.programs.functions.project.index import ProjectIndex
 from ensemble_runtime.programs.functions.project.kept_files import KeptFiles, Places, link_file, link_folder
 from ensemble_runtime.programs.functions.project.private_copy import locate
 from ensemble_runtime.programs.functions.project.scratch import request_sweep
-from ensemble_runtime.programs.functions.surroundings import ANY_FILE, Surroundings, describe_unkept_path
 from ensemble_runtime.util.filesystems import can_write
 
 

@@ -21,6 +21,7 @@ from ensemble_runtime.config.transforms.functions import PROJECT_ROLE, REPLICA_V
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.migrations.projects import list_rewritten_files, split_variables
 from ensemble_runtime.models.devices.estimator_threads import limit_estimator_threads
+from ensemble_runtime.programs.functions.process.surroundings import Surroundings
 from ensemble_runtime.programs.functions.project.entry import Guard, import_entry
 from ensemble_runtime.programs.functions.project.file_guard import FileGuard
 from ensemble_runtime.programs.functions.project.index import FORMAT_VERSION, INDEX_ENTRY, ProjectIndex, relocate_paths
@@ -29,7 +30,6 @@ from ensemble_runtime.programs.functions.project.listing_order import ListingOrd
 from ensemble_runtime.programs.functions.project.private_copy import locate, write_copy
 from ensemble_runtime.programs.functions.project.scratch import share_folder
 from ensemble_runtime.programs.functions.project.write_lock import WriteLock
-from ensemble_runtime.programs.functions.surroundings import Surroundings
 from ensemble_runtime.util.variables import apply_variables
 
 logger = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from ensemble_runtime.programs.functions.project.file_guard import create_placeholder
-from ensemble_runtime.programs.functions.project.index import ProjectIndex, StoredFile, relocate_paths
+from ensemble_runtime.programs.functions.project.index import ProjectFile, ProjectIndex, relocate_paths
 
 
 def locate(root: Path, path: str) -> Path:
@@ -43,7 +43,7 @@ def _prepare_path(root: Path, stored: str) -> Path:
     return path
 
 
-def _write_content(file: StoredFile, archive: zipfile.ZipFile, files: Mapping[str, Path], path: Path) -> None:
+def _write_content(file: ProjectFile, archive: zipfile.ZipFile, files: Mapping[str, Path], path: Path) -> None:
     if file.role is None:
         with archive.open(file.sha256) as source, path.open("wb") as target:
             shutil.copyfileobj(source, target)

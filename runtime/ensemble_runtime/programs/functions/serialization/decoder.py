@@ -1,4 +1,4 @@
-"""Joins the tree and the arrays of an `Encoder` to a value again."""
+"""Joins the tree and the arrays of a `TreeEncoder` to a value again."""
 
 from __future__ import annotations
 

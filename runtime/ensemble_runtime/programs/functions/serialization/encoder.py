@@ -19,7 +19,7 @@ def name_class(cls: type) -> str:
     return f"{cls.__module__}.{cls.__name__}"
 
 
-class Encoder:
+class TreeEncoder:
     """Collects the arrays and the classes of one value."""
 
     def __init__(self) -> None:

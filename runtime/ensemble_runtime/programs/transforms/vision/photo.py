@@ -25,7 +25,7 @@ from ensemble_runtime.programs.transforms.examples import make_synthetic_inputs
 from ensemble_runtime.programs.transforms.vision.photo_outputs import PhotoOutputs
 from ensemble_runtime.util.images.image_files import Box, ImageFile, Size
 from ensemble_runtime.util.images.image_formats import open_request_image
-from ensemble_runtime.util.images.photo_geometry import Placement
+from ensemble_runtime.util.images.photo_geometry import PhotoCrop
 
 _EXAMPLE_QUALITY = 90
 _EXAMPLE_NOISE = 4
@@ -82,11 +82,11 @@ class Photo(Transform[PhotoOptions]):
         passed = make_synthetic_inputs(self.context.items.inputs[1:], random)
         return {self._name: np.frombuffer(file.getvalue(), np.uint8), **passed}
 
-    def _make_split(self, part: Tensors, size: Size, placements: dict[str, Placement], wanted: frozenset[str]) -> Split:
+    def _make_split(self, part: Tensors, size: Size, placements: dict[str, PhotoCrop], wanted: frozenset[str]) -> Split:
         placement = next(iter(placements.values()))
         return PostprocessedPart(part, lambda outputs: self._outputs.restore(outputs, size, placement, wanted))
 
-    def _place_inputs(self, size: Size, wanted: frozenset[str]) -> dict[str, Placement]:
+    def _place_inputs(self, size: Size, wanted: frozenset[str]) -> dict[str, PhotoCrop]:
         self._check_limits(size, wanted)
         return {name: self._resizes[name].place_input(size, layout) for name, layout in self._layouts.items()}
 
@@ -118,7 +118,7 @@ class Photo(Transform[PhotoOptions]):
         return file.decode_reduced(minimum)
 
     def _fill_inputs(
-        self, image: Image.Image, reduced_area: Box | None, placements: Mapping[str, Placement]
+        self, image: Image.Image, reduced_area: Box | None, placements: Mapping[str, PhotoCrop]
     ) -> Tensors:
         part = {}
         for name, placement in placements.items():

@@ -15,7 +15,7 @@ from ensemble_runtime.data.vision.geometry import map_boxes, resize_map
 from ensemble_runtime.models.members.labels import make_derivation
 from ensemble_runtime.programs.transforms.base import Array, Tensors, TransformContext
 from ensemble_runtime.util.images.image_files import Size
-from ensemble_runtime.util.images.photo_geometry import Placement
+from ensemble_runtime.util.images.photo_geometry import PhotoCrop
 
 _STRIP_ELEMENTS = 2**22
 
@@ -50,7 +50,7 @@ class PhotoOutputs:
             channels += math.prod(abs(size) for axis, size in enumerate(shape) if axis not in self._map_axes[name])
         return channels * math.prod(photo)
 
-    def restore(self, outputs: Tensors, photo: Size, placement: Placement, wanted: frozenset[str]) -> Tensors:
+    def restore(self, outputs: Tensors, photo: Size, placement: PhotoCrop, wanted: frozenset[str]) -> Tensors:
         """Return the wanted outputs in the photo's pixels. Boxes refer to the input with this placement."""
         results = self.resize_maps(outputs, photo, wanted)
         for name in wanted:
@@ -89,7 +89,7 @@ class PhotoOutputs:
         return np.concatenate(strips, axis=self._map_axes[name][0])
 
 
-def _restore_boxes(spec: TensorSpec, boxes: Array, photo: Size, placement: Placement) -> Array:
+def _restore_boxes(spec: TensorSpec, boxes: Array, photo: Size, placement: PhotoCrop) -> Array:
     frame = get_box_frame(spec)
     to_input = np.ones(2) if frame is None else np.divide(placement.size, frame[::-1])
     to_photo = np.divide(photo, placement.resized)

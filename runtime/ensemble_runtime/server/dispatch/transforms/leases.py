@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.models.combine.disagreement import SIGNALS
 from ensemble_runtime.programs.transforms.base import Array, Tensors, add_batch_axis, slice_rows, take_row
-from ensemble_runtime.programs.transforms.records import WHOLE_RESULT, measure_whole_result
+from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT, measure_whole_result
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.shm.transform_channel import SIGNAL_PREFIX, Responded
 from ensemble_runtime.util.wire_elements import measure_elements

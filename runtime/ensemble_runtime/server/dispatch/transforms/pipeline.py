@@ -11,7 +11,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sizes import MAX_TABLE_ROWS, is_table
 from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.config.transforms.spec import BUDGET_BODIES, find_app_options, is_batched, runs_records
-from ensemble_runtime.programs.transforms.records import WHOLE_RESULT
+from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.port import (
     Health,

@@ -23,7 +23,7 @@ from ensemble_runtime.config.transforms.spec import (
 )
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.programs.transforms.base import InvalidItemError, ItemTooLargeError
-from ensemble_runtime.programs.transforms.records import HttpStatusError
+from ensemble_runtime.programs.transforms.worker_interface import HttpStatusError
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.overtaking import LARGE_REQUEST_ROWS
 from ensemble_runtime.server.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict

@@ -16,7 +16,7 @@ import orjson
 from ensemble_runtime.config.transforms.functions import LIST_KEY, FunctionsOptions
 from ensemble_runtime.data.tables.sent_records import pack_record
 from ensemble_runtime.programs.transforms.http_requests import Headers, HttpRequest
-from ensemble_runtime.programs.transforms.records import WHOLE_RESULT
+from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT
 from ensemble_runtime.server.dispatch.port import Lease, Outcome, RequestOptions
 from ensemble_runtime.server.dispatch.transforms.leases import ItemLease, TaskResult
 from ensemble_runtime.server.gateway.auth import ApiClient

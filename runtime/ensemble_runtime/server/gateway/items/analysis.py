@@ -31,7 +31,7 @@ from ensemble_runtime.models.evaluation.live_agreement import MirrorResult
 from ensemble_runtime.models.evaluation.result_agreement import read_result
 from ensemble_runtime.programs.transforms.base import Array
 from ensemble_runtime.programs.transforms.chain import count_rows
-from ensemble_runtime.programs.transforms.records import WHOLE_RESULT, WholeResult, join_whole_result
+from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT, WholeResult, join_whole_result
 from ensemble_runtime.server.dispatch.batching import Batcher
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.overtaking import OVERTAKING_PRIORITY

@@ -17,7 +17,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.transforms.spec import find_functions_options, runs_records
 from ensemble_runtime.programs.transforms.base import Tensors, take_row
 from ensemble_runtime.programs.transforms.chain import count_rows
-from ensemble_runtime.programs.transforms.records import WHOLE_RESULT, WholeResult, join_whole_result
+from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT, WholeResult, join_whole_result
 from ensemble_runtime.server.dispatch.port import Lease, Outcome
 from ensemble_runtime.server.dispatch.transforms.leases import ItemLease
 from ensemble_runtime.server.gateway.admission import LARGE_BODY_BYTES

@@ -14,8 +14,8 @@ from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.data.tables.json_values import decode_file
 from ensemble_runtime.data.tables.sent_records import view_record
 from ensemble_runtime.programs.transforms.base import Tensors
-from ensemble_runtime.programs.transforms.checks import has_shape
-from ensemble_runtime.programs.transforms.records import WHOLE_RESULT, join_whole_result
+from ensemble_runtime.programs.transforms.validation import has_shape
+from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT, join_whole_result
 
 RECORD_COLUMN = "json_record"
 RESULT_COLUMN = "json_result"

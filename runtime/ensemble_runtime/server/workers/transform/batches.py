@@ -12,7 +12,7 @@ from ensemble_runtime.checks.batching import BatchGuard
 from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.programs.transforms.base import InvalidItemError, Tensors, TransformError, slice_rows
 from ensemble_runtime.programs.transforms.chain import Chain, count_rows
-from ensemble_runtime.programs.transforms.records import WHOLE_RESULT, UnfitResultError
+from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT, UnfitResultError
 from ensemble_runtime.server.shm.transform_channel import (
     Command,
     Drop,

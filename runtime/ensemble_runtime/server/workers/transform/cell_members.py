@@ -11,7 +11,7 @@ from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.programs.transforms.base import Tensors, TransformError
 from ensemble_runtime.programs.transforms.chain import count_rows
-from ensemble_runtime.programs.transforms.records import CallSample, MemberCall, Place
+from ensemble_runtime.programs.transforms.worker_interface import CallSample, MemberCall, Place
 from ensemble_runtime.server.shm.transform_channel import (
     CallEnded,
     CallFailed,

@@ -18,10 +18,10 @@ from ensemble_runtime.data.storage.cache import FetchedModel, verified_path
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.engines.guard import EngineGuard
 from ensemble_runtime.models.engines.tuning_cache import TuningCache
-from ensemble_runtime.programs.functions.domains import declare_domains
 from ensemble_runtime.programs.functions.layout import EnsembleLayout
+from ensemble_runtime.programs.functions.tensors.domains import declare_domains
 from ensemble_runtime.programs.transforms.base import Array, Tensors
-from ensemble_runtime.programs.transforms.records import CallSample, Members, Place
+from ensemble_runtime.programs.transforms.worker_interface import CallSample, Members, Place
 from ensemble_runtime.server.shm.transform_table import CONVERSION, TransformTable
 from ensemble_runtime.server.workers.transform.session import WorkerSession
 

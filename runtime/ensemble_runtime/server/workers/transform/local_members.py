@@ -17,10 +17,10 @@ from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.data.tables.unknown_categories import collect_unknown_categories, find_unknown_rows
 from ensemble_runtime.models.backends.base import Model
 from ensemble_runtime.models.backends.checks import summarize_error
-from ensemble_runtime.programs.functions.member import concatenate
+from ensemble_runtime.programs.functions.pickled.member import concatenate
 from ensemble_runtime.programs.transforms.base import Array, Tensors, TransformError
 from ensemble_runtime.programs.transforms.chain import count_rows
-from ensemble_runtime.programs.transforms.records import CallSample, MemberCall, Place
+from ensemble_runtime.programs.transforms.worker_interface import CallSample, MemberCall, Place
 from ensemble_runtime.server.workers.transform.guarded_members import GuardedMembers, MemberGuards
 from ensemble_runtime.server.workers.transform.local_rule import LocalRule
 from ensemble_runtime.server.workers.transform.place_selection import PlaceSelection

@@ -13,7 +13,7 @@ from ensemble_runtime.checks.tolerances import get_rounding_tolerance
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.programs.functions.layout import TokenPadding
-from ensemble_runtime.programs.functions.padding import can_pad, pad_tokens, round_length, trim_tokens
+from ensemble_runtime.programs.functions.tensors.padding import can_pad, pad_tokens, round_length, trim_tokens
 from ensemble_runtime.programs.transforms.base import Tensors
 
 logger = logging.getLogger(__name__)

@@ -6,7 +6,7 @@ import math
 from collections import deque
 
 from ensemble_runtime.config.call_outcomes import CallOutcome
-from ensemble_runtime.programs.transforms.records import Place
+from ensemble_runtime.programs.transforms.worker_interface import Place
 
 _TRIALS = 3
 """The first calls run in both places. The latest so many samples count, and the fastest, as noise only adds time."""

@@ -24,8 +24,8 @@ from ensemble_runtime.config.transforms.spec import (
 from ensemble_runtime.config.verification import VerificationState
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.programs.functions.apps.interfaces import WsgiApp
-from ensemble_runtime.programs.functions.generators import list_unseeded_generators, reseed_generators
 from ensemble_runtime.programs.functions.predict.transform import PredictFunction
+from ensemble_runtime.programs.functions.process.generators import list_unseeded_generators, reseed_generators
 from ensemble_runtime.programs.functions.project.entry import find_project_app
 from ensemble_runtime.programs.functions.transform import SavedRecordFunctions
 from ensemble_runtime.programs.verification.transforms import check_transforms, is_checked_on_requests

@@ -22,13 +22,13 @@ from ensemble_runtime.models.devices.binding import hide_gpus, thread_count
 from ensemble_runtime.models.devices.resources import core_quota, trim_heap
 from ensemble_runtime.models.devices.threads import limit_program_threads, limit_threads
 from ensemble_runtime.programs.functions.apps.interfaces import AsgiApp
-from ensemble_runtime.programs.functions.event_loop import use_loop
 from ensemble_runtime.programs.functions.lifetime import Lifetime
 from ensemble_runtime.programs.functions.predict.transform import PredictFunction
+from ensemble_runtime.programs.functions.process.event_loop import use_loop
 from ensemble_runtime.programs.functions.project.entry import find_project_app, guard_call
 from ensemble_runtime.programs.transforms.chain import Chain
-from ensemble_runtime.programs.transforms.records import find_predict_function
 from ensemble_runtime.programs.transforms.registry import load_chain
+from ensemble_runtime.programs.transforms.worker_interface import find_predict_function
 from ensemble_runtime.programs.verification.rule import check_rule
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.doorbells import Doorbells

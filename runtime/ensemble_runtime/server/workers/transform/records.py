@@ -22,18 +22,18 @@ from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.data.tables.sent_records import pack_record, unpack_record
 from ensemble_runtime.data.tables.sent_requests import RequestReader
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.programs.functions.inputs.record_arguments import Items, RecordArguments
+from ensemble_runtime.programs.functions.inputs.tables import get_table_key
 from ensemble_runtime.programs.functions.layout import TokenPadding
-from ensemble_runtime.programs.functions.records import Items, RecordArguments
-from ensemble_runtime.programs.functions.tables import get_table_key
 from ensemble_runtime.programs.functions.transform import (
-    BatchResult,
     RecordFailure,
     RequestOutcome,
     SavedRecordFunctions,
+    VectorizedResults,
 )
 from ensemble_runtime.programs.transforms.base import InvalidItemError, slice_rows
 from ensemble_runtime.programs.transforms.chain import count_rows
-from ensemble_runtime.programs.transforms.records import RunContext
+from ensemble_runtime.programs.transforms.worker_interface import RunContext
 from ensemble_runtime.server.shm.transform_channel import (
     Answered,
     Command,
@@ -286,7 +286,7 @@ class RecordRunner:
         if isinstance(members, CellMembers) and members.hands_over:
             return Answered(task.number, None, None, ())
         categories = members.take_unknown_categories(position, task.count) if self._transform.calls_members else ()
-        if isinstance(outcome, BatchResult):
+        if isinstance(outcome, VectorizedResults):
             batches = None if outcome.tensors is None else [outcome.tensors]
             return Answered(task.number, outcome.texts, batches, categories)
         texts = None if outcome[0].text is None else [result.text for result in outcome]

@@ -19,7 +19,7 @@ from ensemble_runtime.config.sizes import row_stride
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.combine.disagreement import SIGNALS, output_disagreement
-from ensemble_runtime.programs.functions.event_loop import run_until_readable
+from ensemble_runtime.programs.functions.process.event_loop import run_until_readable
 from ensemble_runtime.programs.transforms.base import (
     Array,
     InvalidItemError,
@@ -27,7 +27,7 @@ from ensemble_runtime.programs.transforms.base import (
     Tensors,
     TransformError,
 )
-from ensemble_runtime.programs.transforms.records import HttpStatusError
+from ensemble_runtime.programs.transforms.worker_interface import HttpStatusError
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.rings import view_packed_rows
 from ensemble_runtime.server.shm.transform_channel import (

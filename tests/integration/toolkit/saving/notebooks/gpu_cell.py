@@ -9,7 +9,7 @@ import torch
 
 from ensemble_runtime.models.backends.python import LoadContext, instantiate_class
 from ensemble_runtime.models.devices.placement import apply_placement
-from ensemble_runtime.programs.functions.archive import read_archive
+from ensemble_runtime.programs.functions.pickled.archive import read_archive
 
 ROWS = np.random.default_rng(0).normal(size=(5, 4)).astype(np.float32)
 

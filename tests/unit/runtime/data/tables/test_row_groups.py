@@ -5,7 +5,7 @@ import numpy as np
 from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.data.tables.frame_columns import InputColumn
 from ensemble_runtime.data.tables.frames import group_rows, map_row_groups
-from ensemble_runtime.programs.functions.member import concatenate
+from ensemble_runtime.programs.functions.pickled.member import concatenate
 
 COUNT = InputColumn(name="count", type=ColumnType.INTEGER, position=0, dtype="int8", input=0, datatype=Datatype.FP64)
 ROWS = np.array([[300], [1], [np.nan], [2], [0.5], [3]])

@@ -13,7 +13,7 @@ from ensemble_runtime.config import Certainty, Combination, Predictions, Rule
 from ensemble_runtime.models.combine.early_exit import StagedSum
 from ensemble_runtime.models.combine.rules.registry import make_accumulator
 from ensemble_runtime.models.evaluation.cascade_simulation import cascade_outputs, simulate_cascade
-from ensemble_runtime.models.evaluation.selection import MemberOutputs
+from ensemble_runtime.models.evaluation.selection import MemberPredictions
 
 RULES = [Rule.MEAN, Rule.WEIGHTED_MEAN, Rule.SOFT_VOTE, Rule.HARD_VOTE, Rule.GEOMETRIC_MEAN]
 
@@ -30,7 +30,7 @@ def full_ensemble(combination: Combination, weights: list[float], values: np.nda
 def cascade(combination: Combination, weights: list[float], values: np.ndarray, first: int) -> tuple[Any, np.ndarray]:
     """Return the cascade's predictions, and which members ran on which rows."""
     stages = [range(first), *([member] for member in range(first, len(values)))]
-    members = MemberOutputs(values, tuple(weights), combination)
+    members = MemberPredictions(values, tuple(weights), combination)
     ran, last = simulate_cascade(members, stages)
     return cascade_outputs(members, stages, last), ran
 

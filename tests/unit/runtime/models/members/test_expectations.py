@@ -6,11 +6,11 @@ import numpy as np
 import onnx
 import pytest
 
+from ensemble_runtime.checks.member_outputs import describe_mismatch, split_rows
 from ensemble_runtime.checks.samples import SampleBatch, Samples
 from ensemble_runtime.checks.tolerances import get_tolerance
 from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.verification import hash_member
-from ensemble_runtime.models.members.comparison import describe_mismatch, split_rows
 from ensemble_runtime.models.members.expectations import Expectation, StoredRows, UnverifiableError
 
 SHA = "a" * 64

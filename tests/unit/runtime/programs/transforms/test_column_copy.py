@@ -13,9 +13,9 @@ from ensemble_runtime.config import ColumnType
 from ensemble_runtime.data.tables.blocks import encode_frame
 from ensemble_runtime.data.tables.column_values import NULL_TEXT
 from ensemble_runtime.data.tables.frame_columns import Column
+from ensemble_runtime.programs.functions.inputs.record_arguments import Items
 from ensemble_runtime.programs.functions.layout import Form, FunctionLayout, Leaf, Record, Structure, Value
-from ensemble_runtime.programs.functions.records import Items
-from ensemble_runtime.programs.functions.selection import ColumnCopy
+from ensemble_runtime.programs.functions.separate.base import ColumnCopy
 
 AMOUNT = Column(name="amount", type=ColumnType.FLOAT, tensor="numbers", position=0, dtype="float64")
 COUNT = Column(name="count", type=ColumnType.INTEGER, tensor="numbers", position=1, dtype="int64")

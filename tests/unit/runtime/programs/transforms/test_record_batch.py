@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.data.tables.frame_columns import Column
+from ensemble_runtime.programs.functions.inputs.record_arguments import GroupedRecords
 from ensemble_runtime.programs.functions.layout import Record
-from ensemble_runtime.programs.functions.records import RecordBatch
-from ensemble_runtime.programs.functions.row_order import check_row_order
+from ensemble_runtime.programs.functions.results.row_order import check_row_order
 
 ID = Column(name="id", type=ColumnType.INTEGER, tensor="numbers", position=0, dtype="int64")
 CATALOG = pd.DataFrame({"id": range(8)})
@@ -27,7 +27,7 @@ def apply(function, columns, tensors):
         return {"rows": frame.to_numpy()}
 
     layout = Record(names=tuple(column.name for column in columns), columns=tuple(columns), leaves=())
-    return RecordBatch(layout, tensors).map_groups(make_rows, {})["rows"].tolist(), len(calls)
+    return GroupedRecords(layout, tensors).map_groups(make_rows, {})["rows"].tolist(), len(calls)
 
 
 def put_odd_ids_last(frame):

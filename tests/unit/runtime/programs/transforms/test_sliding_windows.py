@@ -14,8 +14,8 @@ from ensemble_runtime.config.transforms.windows import Blending, WindowConventio
 from ensemble_runtime.programs.transforms.base import ItemTooLargeError
 from ensemble_runtime.programs.transforms.chain import Chain
 from ensemble_runtime.programs.transforms.vision import window_grid
-from ensemble_runtime.programs.transforms.vision.window_boxes import merge_window_boxes
 from ensemble_runtime.programs.transforms.vision.window_grid import compute_weights, place_windows
+from ensemble_runtime.programs.transforms.vision.windows import merge_window_boxes
 from support.vision import BOXES, SCORES, build_chain, declare_image, declare_mask, detect_colors
 
 

@@ -19,7 +19,7 @@ from scipy.stats import entropy
 from ensemble_runtime.config import Cascade as Document
 from ensemble_runtime.config import Certainty, Combination, Datatype, Rule, TensorSpec
 from ensemble_runtime.models.evaluation.cascade_simulation import simulate_cascade
-from ensemble_runtime.models.evaluation.selection import MemberOutputs as EvaluatedMembers
+from ensemble_runtime.models.evaluation.selection import MemberPredictions as EvaluatedMembers
 from ensemble_runtime.server.dispatch.cascade.pipeline import CascadePipeline
 from ensemble_runtime.server.dispatch.cascade.stages import to_ranges
 from ensemble_runtime.server.dispatch.port import (

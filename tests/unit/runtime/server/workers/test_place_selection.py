@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from ensemble_runtime.programs.transforms.records import Place
+from ensemble_runtime.programs.transforms.worker_interface import Place
 from ensemble_runtime.server.workers.transform.place_selection import PlaceSelection
 
 

@@ -16,7 +16,7 @@ from ensemble_runtime.config import Certainty, Combination, Rule
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.models.evaluation.agreement import is_established
 from ensemble_runtime.models.evaluation.cascade_simulation import simulate_cascade
-from ensemble_runtime.models.evaluation.selection import MemberOutputs
+from ensemble_runtime.models.evaluation.selection import MemberPredictions
 from ensemblectl.checking.evaluate.cascade_fitting import CascadeFitter
 from ensemblectl.checking.tuning.configurations import Configuration, Option
 from ensemblectl.checking.tuning.precision import count_rows_needed
@@ -32,7 +32,7 @@ class CalibratedCascade(Configuration):
 
 
 def find_thresholds(
-    outputs: MemberOutputs,
+    outputs: MemberPredictions,
     costs: list[float],
     agreement: float,
     eased: float | None = None,
@@ -80,8 +80,8 @@ def near_ties(random: np.random.Generator, rows: int) -> NDArray[np.float32]:
     return values
 
 
-def members(values: NDArray[np.float32], rule: Rule = Rule.SOFT_VOTE) -> MemberOutputs:
-    return MemberOutputs(values, (1.0,) * MEMBERS, Combination(rule=rule))
+def members(values: NDArray[np.float32], rule: Rule = Rule.SOFT_VOTE) -> MemberPredictions:
+    return MemberPredictions(values, (1.0,) * MEMBERS, Combination(rule=rule))
 
 
 def disagreeing(found: CalibratedCascade, values: NDArray[np.float32]) -> float:

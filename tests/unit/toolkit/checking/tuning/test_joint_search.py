@@ -12,7 +12,7 @@ import pytest
 from scipy.special import softmax
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.models.evaluation.agreement import Agreement, Outputs
+from ensemble_runtime.models.evaluation.agreement import OutputAgreement, Outputs
 from ensemblectl.checking.tuning.configurations import Configuration, Option, Simulator, find_frontier
 from ensemblectl.checking.tuning.held_out_test import HeldOutTest, Labels, Outcome, choose_step, judge_steps
 from ensemblectl.checking.tuning.joint_search import SearchProblem, order_configurations
@@ -48,7 +48,7 @@ class Population:
             [Option(seconds / INT8_SPEEDUP**v, [own[v][rows]]) for v in range(1 + precisions)]
             for seconds, own in zip(self.seconds, self.outputs, strict=True)
         ]
-        agreement = Agreement(self.config, 0.05, expected)
+        agreement = OutputAgreement(self.config, 0.05, expected)
         references = [own[0] for own in options]
         min_members = 1 if members else len(options)
         return order_configurations(
@@ -57,7 +57,7 @@ class Population:
 
     def choose(self, steps: list[Configuration], rows: Any) -> Configuration | None:
         expected, _ = self.serve(None, rows)
-        test = HeldOutTest(self.config, Agreement(self.config, 0.05, expected), TARGET, expected)
+        test = HeldOutTest(self.config, OutputAgreement(self.config, 0.05, expected), TARGET, expected)
         outcomes = (test.measure(step, self.serve(step, rows)[0]) for step in steps)
         chosen = choose_step(judge_steps(outcomes, TARGET))
         return None if chosen is None else steps[chosen]
@@ -168,7 +168,7 @@ def test_loss_on_the_labels_fails_a_step_that_agrees() -> None:
     rows = np.arange(5000)
     expected, _ = population.serve(None, rows)
     labels = Labels(population.config.outputs[0], expected[0].argmax(axis=1))
-    test = HeldOutTest(population.config, Agreement(population.config, 0.01, expected), TARGET, expected, labels)
+    test = HeldOutTest(population.config, OutputAgreement(population.config, 0.01, expected), TARGET, expected, labels)
     step = Configuration((1, 1, 1))
     outcome = test.measure(step, population.serve(step, rows)[0])
     assert outcome.describe()["agreementLowerBound"] > TARGET and judge_steps([outcome], TARGET) == ["worse"]

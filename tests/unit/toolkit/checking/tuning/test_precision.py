@@ -11,7 +11,12 @@ import pytest
 from scipy import stats
 
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.models.evaluation.agreement import Agreement, OfflineCombiner, find_lower_bound, is_established
+from ensemble_runtime.models.evaluation.agreement import (
+    OfflineCombiner,
+    OutputAgreement,
+    find_lower_bound,
+    is_established,
+)
 from ensemblectl.checking.tuning.precision import count_test_rows_needed, order_choices, split_rows
 from support.evaluation import make_config
 
@@ -82,7 +87,7 @@ BOX = [10, 10, 20, 20, 0.9, 1]
 def test_rows_agree_by_the_measure_of_their_kind(output: dict[str, Any], expected: Any, near: Any, far: Any) -> None:
     config, reference = make_config(output), np.array([expected, expected])
     sample = np.array([np.zeros_like(reference[0]), reference[0] + reference[0]])  # the spread equals the value
-    agreement = Agreement(config, 0.01, [sample])
+    agreement = OutputAgreement(config, 0.01, [sample])
     assert agreement.find_agreeing_rows([reference], [np.array([near, far])]).tolist() == [True, False]
 
 
@@ -90,7 +95,7 @@ def test_row_disagrees_if_any_output_does() -> None:
     config = make_config({"shape": [2], "kind": "MultiClass"}, {"name": "z", "shape": [1], "kind": "Regression"})
     expected = [np.array([[0.9, 0.1]] * 3), np.array([[1.0], [2.0], [3.0]])]
     actual = [np.array([[0.9, 0.1], [0.1, 0.9], [0.9, 0.1]]), np.array([[1.0], [2.0], [3.5]])]
-    assert Agreement(config, 0.01, expected).find_agreeing_rows(expected, actual).tolist() == [True, False, False]
+    assert OutputAgreement(config, 0.01, expected).find_agreeing_rows(expected, actual).tolist() == [True, False, False]
 
 
 def test_cascade_rows_exit_at_their_threshold() -> None:

@@ -22,7 +22,7 @@ from sklearn.preprocessing import FunctionTransformer
 from ensemble_runtime.programs.functions.layout import ModelIdentity
 from ensemble_runtime.programs.functions.predict import recognition
 from ensemble_runtime.programs.functions.predict.methods import route_method
-from ensemble_runtime.programs.functions.predict.weight_sets import WeightSets
+from ensemble_runtime.programs.functions.predict.recognition import WeightSets
 from ensemble_runtime.programs.functions.project.fingerprints import compute_fingerprint
 from ensemblectl.saving.errors import UnconvertedError
 from ensemblectl.saving.formats.stored import UnsuitableError

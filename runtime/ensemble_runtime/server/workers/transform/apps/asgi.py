@@ -15,9 +15,9 @@ from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
 
 from ensemble_runtime.programs.functions.apps.interfaces import AsgiApp, Message
-from ensemble_runtime.programs.functions.event_loop import run_awaitable
 from ensemble_runtime.programs.functions.predict.router import ReplacedModelError
 from ensemble_runtime.programs.functions.predict.transform import PredictFunction
+from ensemble_runtime.programs.functions.process.event_loop import run_awaitable
 from ensemble_runtime.programs.transforms.http_requests import HttpRequest
 from ensemble_runtime.server.shm.transform_channel import Command, Continue, Drop, RecordTask, Run
 from ensemble_runtime.server.shm.transform_table import TransformTable

@@ -12,7 +12,7 @@ from ensemble_runtime.programs.functions.predict.transform import PredictFunctio
 from ensemble_runtime.programs.functions.project.entry import guard_call
 from ensemble_runtime.programs.transforms.base import Tensors
 from ensemble_runtime.programs.transforms.http_requests import HttpRequest
-from ensemble_runtime.programs.transforms.records import RunContext
+from ensemble_runtime.programs.transforms.worker_interface import RunContext
 from ensemble_runtime.server.shm.transform_channel import CallFailed, Command, Dropped, RecordSettings, Responded
 from ensemble_runtime.server.shm.transform_table import TransformTable
 from ensemble_runtime.server.workers.transform.apps.responses import ResponseFramer

@@ -1,6 +1,9 @@
 """Runs preprocessing functions before the members, and `combine` or `postprocess` after them: one round of calls.
 
 Whatever the functions are, rows beyond the domain of some member run on the original models instead.
+
+A member without a preprocessing function gets copies of the records' columns. Building a DataFrame and encoding it
+again would take milliseconds for each batch, and change no value of most columns.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
+from dataclasses import dataclass
 from functools import partial
 from itertools import product, starmap
 from numbers import Real
@@ -16,23 +20,24 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.transforms.base import format_member_output, is_member_output
 from ensemble_runtime.config.transforms.functions import ORIGINALS_ROLE, FunctionsOptions
+from ensemble_runtime.data.tables.frame_columns import NUMBERS_SUFFIX, Column, group_by_tensor
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.models.combine.disagreement import SIGNAL_OUTPUTS
 from ensemble_runtime.models.devices.placement import apply_placement
-from ensemble_runtime.programs.functions.archive import MODULES_KEY, PLACEMENT_KEY
-from ensemble_runtime.programs.functions.calls import call_model
-from ensemble_runtime.programs.functions.layout import FunctionLayout, MemberLayout, Structure
-from ensemble_runtime.programs.functions.original_rule import apply_rule
-from ensemble_runtime.programs.functions.originals import OriginalModels
-from ensemble_runtime.programs.functions.records import Items, RecordArguments, select_arguments
-from ensemble_runtime.programs.functions.row_order import check_row_order
-from ensemble_runtime.programs.functions.rows import SAVE_AGAIN, UnfitRowsError
-from ensemble_runtime.programs.functions.selection import ColumnCopy
+from ensemble_runtime.programs.functions.inputs.record_arguments import Items, RecordArguments, select_arguments
+from ensemble_runtime.programs.functions.layout import Form, FunctionLayout, MemberLayout, Record, Structure
+from ensemble_runtime.programs.functions.pickled.archive import MODULES_KEY, PLACEMENT_KEY
+from ensemble_runtime.programs.functions.results.row_order import check_row_order
+from ensemble_runtime.programs.functions.separate.original_rule import apply_rule
+from ensemble_runtime.programs.functions.separate.originals import OriginalModels
 from ensemble_runtime.programs.functions.structures import rebuild, to_array
+from ensemble_runtime.programs.functions.tensors.calls import call_model
+from ensemble_runtime.programs.functions.tensors.rows import SAVE_AGAIN, UnfitRowsError
 from ensemble_runtime.programs.functions.transform import SavedFunctions
 from ensemble_runtime.programs.transforms.base import (
     Array,
@@ -42,8 +47,8 @@ from ensemble_runtime.programs.transforms.base import (
     TransformError,
     add_batch_axis,
 )
-from ensemble_runtime.programs.transforms.checks import convert_errors
-from ensemble_runtime.programs.transforms.records import RunContext
+from ensemble_runtime.programs.transforms.validation import convert_errors
+from ensemble_runtime.programs.transforms.worker_interface import RunContext
 
 _NETWORK_LIBRARY_BYTES = 2**27
 """A pod reserves twice the profiled memory, which is then about that of importing torch."""
@@ -52,6 +57,9 @@ MemberValues = Mapping[str | None, Any]
 """The first argument of the last function: under None for the result, and under a member's name for its own."""
 OriginalResults = Mapping[str, tuple[Structure, list[Array]]]
 """The flattened output of each original model, by its name."""
+
+_EXACT_NUMBER_DTYPES = ("float64", "int64")
+_TEXT_DTYPES = ("object", "str", "string")
 
 
 class SeparateFunctions(SavedFunctions):
@@ -278,3 +286,50 @@ def name_member_results(results: Tensors, member: str | None) -> Tensors:
     if member is None:
         return results
     return {format_member_output(name, member): values for name, values in results.items()}
+
+
+@dataclass(frozen=True)
+class ColumnCopy:
+    """The columns of the record that form each input tensor of a member."""
+
+    sources: Mapping[str, Sequence[Column]]
+
+    @staticmethod
+    def find(record: Record, function: FunctionLayout) -> ColumnCopy | None:
+        """Return the copy, or None if there is a function, or if a DataFrame may change a value."""
+        leaves = function.arguments.leaves
+        if function.selection is None or [leaf.form for leaf in leaves] != [Form.FRAME]:
+            return None
+        by_name = {column.name: column for column in record.columns}
+        sources = {}
+        for tensor, targets in group_by_tensor(leaves[0].columns).items():
+            if not all(_is_unchanged(by_name.get(target.name), target) for target in targets):
+                return None
+            sources[tensor] = [by_name[target.name] for target in targets]
+        return ColumnCopy(sources)
+
+    def apply(self, tensors: Tensors) -> dict[str, Array] | None:
+        """Return the member's inputs, or None if a text is invalid. The DataFrame's conversion then names it."""
+        rows = {}
+        for tensor, columns in self.sources.items():
+            values = np.stack([tensors[column.tensor][:, column.position] for column in columns], axis=1)
+            if not tensor.endswith(NUMBERS_SUFFIX) and not _has_valid_texts(values):
+                return None
+            rows[tensor] = values
+        return rows
+
+
+def _is_unchanged(source: Column | None, target: Column) -> bool:
+    if source is None or source.type is not target.type:
+        return False
+    if source.tensor.endswith(NUMBERS_SUFFIX):
+        return target.tensor.endswith(NUMBERS_SUFFIX) and source.dtype in _EXACT_NUMBER_DTYPES
+    keeps_every_text = source.dtype in _TEXT_DTYPES or source.extends_categories
+    return source.type is ColumnType.TEXT and keeps_every_text
+
+
+def _has_valid_texts(values: Array) -> bool:
+    try:
+        return "\0" not in b" ".join(values.ravel().tolist()).decode()
+    except (TypeError, UnicodeError):  # TypeError: the texts are `str`, which only a caller in Python passes
+        return False

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.checks.samples import read_samples
 from ensemble_runtime.config import ColumnType
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.data.tables.column_values import spell_value
@@ -24,12 +25,13 @@ from ensemble_runtime.data.tables.json_values import BASE64_KEY, decode_file
 from ensemble_runtime.data.tables.sent_records import Params, pack_record, unpack_record, view_record
 from ensemble_runtime.data.tables.value_types import restore_value
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.programs.functions.layout import Form, Leaf, Record
-from ensemble_runtime.programs.functions.records import Items, RecordArguments
-from ensemble_runtime.programs.functions.uploads import TemporaryFiles
-from ensemble_runtime.programs.functions.values import decode_leaf
-from ensemble_runtime.programs.transforms.base import Array, InvalidItemError, add_batch_axis
-from ensemble_runtime.programs.transforms.checks import has_shape
+from ensemble_runtime.migrations.saved_folders import list_keys_with_nulls
+from ensemble_runtime.programs.functions.inputs.record_arguments import Items, RecordArguments, is_null
+from ensemble_runtime.programs.functions.inputs.uploads import TemporaryFiles
+from ensemble_runtime.programs.functions.layout import EnsembleLayout, Form, Leaf, Record
+from ensemble_runtime.programs.functions.tensors.values import decode_leaf
+from ensemble_runtime.programs.transforms.base import Array, InvalidItemError, TransformContext, add_batch_axis
+from ensemble_runtime.programs.transforms.validation import has_shape
 
 JSON_TYPES: dict[ColumnType, frozenset[type]] = {
     ColumnType.FLOAT: frozenset((float, int)),
@@ -230,3 +232,30 @@ def _fits_tensor(spec: ItemSpec, value: Any) -> bool:
         return has_shape(_to_tensor(spec, value).shape, spec)
     except ValueError:
         return False
+
+
+def read_record_layout(layout: EnsembleLayout, context: TransformContext) -> Record:
+    """Return the layout of a JSON record, whose null is None unless the sample had another one under its key."""
+    record = layout.record
+    scalars = [column for column in record.columns if column.value_type is None]
+    doubtful = {column.name for column in scalars if column.null != "None"}
+    for function in layout.functions:  # a member without a function gets a DataFrame
+        doubtful.difference_update(function.selection or ())
+    if record.has_sample_nulls or layout.takes_frames or not doubtful:
+        return record
+
+    doubtful -= list_keys_with_nulls(_read_stored_records(scalars, context))
+    columns = []
+    for column in record.columns:
+        columns.append(column.model_copy(update={"null": "None"}) if column.name in doubtful else column)
+    return record.model_copy(update={"columns": tuple(columns)})
+
+
+def _read_stored_records(columns: Sequence[Column], context: TransformContext) -> list[dict[Any, Any]]:
+    if context.find_samples is None:
+        return []
+    records = []
+    for request in read_samples(context.find_samples()).requests:
+        values = {column.name: decode_values(column, column.select(request.inputs))[0] for column in columns}
+        records.append({name: None if is_null(value) else value for name, value in values.items()})
+    return records

@@ -10,7 +10,7 @@ from ensemble_runtime.checks.comparators import compare_boxes, compare_labels, c
 from ensemble_runtime.checks.targets import separate_targets
 from ensemble_runtime.checks.tolerances import Tolerance, is_reduced_precision
 from ensemble_runtime.config import OutputKind, TensorSpec
-from ensemble_runtime.models.backends.base import Array
+from ensemble_runtime.util.boxes import Array
 
 Row = Sequence[Array]
 """One array for each tensor, without the batch axis."""

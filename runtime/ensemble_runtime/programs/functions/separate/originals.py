@@ -20,8 +20,8 @@ from ensemble_runtime.config.transforms.spec import Transformable
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.devices.placement import Placement
 from ensemble_runtime.models.devices.resources import trim_heap
-from ensemble_runtime.programs.functions.archive import MODULES_KEY, list_folders, read_archive
 from ensemble_runtime.programs.functions.layout import OriginalLayout
+from ensemble_runtime.programs.functions.pickled.archive import MODULES_KEY, list_folders, read_archive
 from ensemble_runtime.programs.transforms.base import TransformError
 
 logger = logging.getLogger(__name__)

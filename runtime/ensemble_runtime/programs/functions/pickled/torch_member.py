@@ -12,7 +12,7 @@ import torch
 from ensemble_runtime.config import Precision
 from ensemble_runtime.models.backends.python import LoadContext
 from ensemble_runtime.models.devices.torch_placement import list_tensors
-from ensemble_runtime.programs.functions.member import SavedCallable
+from ensemble_runtime.programs.functions.pickled.member import SavedCallable
 from ensemble_runtime.programs.functions.structures import flatten_arguments, rebuild
 
 _AUTOCAST_DTYPES: dict[str, Any] = {Precision.FP16: torch.float16, Precision.BF16: torch.bfloat16}

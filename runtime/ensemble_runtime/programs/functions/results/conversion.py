@@ -14,7 +14,7 @@ import numpy as np
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.data.tables.json_values import dump_json
 from ensemble_runtime.programs.functions.structures import find_form, to_array
-from ensemble_runtime.programs.functions.values import DEFAULT_RESULT, has_names
+from ensemble_runtime.programs.functions.tensors.values import DEFAULT_RESULT, has_names
 from ensemble_runtime.programs.transforms.base import Array
 
 _SCALAR_FAMILIES: tuple[Any, ...] = (bool | np.bool_, int | float | np.integer | np.floating, str, bytes)

@@ -7,23 +7,24 @@ each record from its start to its end.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import chain
 from typing import Any
 
+import numpy as np
+
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.models.combine.disagreement import SIGNAL_OUTPUTS
+from ensemble_runtime.programs.functions.inputs.record_arguments import Items, RecordArguments
+from ensemble_runtime.programs.functions.pickled.signatures import unwrap_function
 from ensemble_runtime.programs.functions.predict.state import ModelState
-from ensemble_runtime.programs.functions.records import Items, RecordArguments
-from ensemble_runtime.programs.functions.result_writer import RecordResult
-from ensemble_runtime.programs.functions.rows import UnfitRowsError
-from ensemble_runtime.programs.functions.separate import MemberValues, SeparateFunctions, name_member_results
-from ensemble_runtime.programs.functions.shared_calls import compute_together
-from ensemble_runtime.programs.functions.signatures import unwrap_function
+from ensemble_runtime.programs.functions.results.writer import RecordResult
+from ensemble_runtime.programs.functions.separate.base import MemberValues, SeparateFunctions, name_member_results
 from ensemble_runtime.programs.functions.splits import CallsSplit
 from ensemble_runtime.programs.functions.structures import pad_rows, rebuild
+from ensemble_runtime.programs.functions.tensors.rows import UnfitRowsError
 from ensemble_runtime.programs.functions.transform import (
     RequestOutcome,
     Requests,
@@ -36,12 +37,14 @@ from ensemble_runtime.programs.transforms.base import (
     TransformContext,
     TransformError,
     add_batch_axis,
+    slice_rows,
     take_row,
 )
 from ensemble_runtime.programs.transforms.chain import count_rows
-from ensemble_runtime.programs.transforms.checks import convert_errors
-from ensemble_runtime.programs.transforms.records import (
+from ensemble_runtime.programs.transforms.validation import convert_errors
+from ensemble_runtime.programs.transforms.worker_interface import (
     MemberCall,
+    Members,
     RunContext,
 )
 from ensemble_runtime.programs.verification.known_outputs import KnownOutputs
@@ -226,3 +229,31 @@ class ItemFunctions(SeparateFunctions, SavedRecordFunctions):
         if self.layout.keeps_state or not count_rows(outputs):
             prepared = self._prepare(prepared.record, 0, context)
         return add_batch_axis(self._finish_split(prepared, outputs, context))
+
+
+def compute_together(rows_by_position: Mapping[int, Tensors], members: Members) -> dict[int, Tensors]:
+    """Return the outputs of each record, from one call for all records whose padded rows have the same shapes."""
+    padded = {position: members.pad_rows(rows) for position, rows in rows_by_position.items()}
+    positions_by_shapes: dict[object, list[int]] = {}
+    for position, rows in padded.items():
+        shapes = tuple(values.shape[1:] for values in rows.values())
+        positions_by_shapes.setdefault(shapes, []).append(position)
+
+    outputs = {}
+    for positions in positions_by_shapes.values():
+        counts = [count_rows(rows_by_position[position]) for position in positions]
+        joined = _join_rows(padded[position] for position in positions)
+        computed = members.predict(MemberCall(joined, owners=np.repeat(positions, counts).tolist()))
+        first = 0
+        for position, count in zip(positions, counts, strict=True):
+            outputs[position] = slice_rows(computed, first, count)
+            first += count
+            if padded[position] is not rows_by_position[position]:
+                call = MemberCall(rows_by_position[position], owners=[position] * count)
+                outputs[position] = members.trim_outputs(call, outputs[position])
+    return outputs
+
+
+def _join_rows(batches: Iterable[Tensors]) -> Tensors:
+    first, *others = batches
+    return {name: np.concatenate([values, *(other[name] for other in others)]) for name, values in first.items()}

@@ -8,10 +8,10 @@ from typing import Any, cast
 
 import numpy as np
 
+from ensemble_runtime.programs.functions.inputs.record_arguments import Items, RecordArguments, join_tensors
+from ensemble_runtime.programs.functions.inputs.sent_frames import build_frame, encode_records, group_records
+from ensemble_runtime.programs.functions.inputs.sent_records import SentRecord
 from ensemble_runtime.programs.functions.layout import Record
-from ensemble_runtime.programs.functions.records import Items, RecordArguments, join_tensors
-from ensemble_runtime.programs.functions.sent_frames import build_frame, encode_records, group_records
-from ensemble_runtime.programs.functions.sent_records import SentRecord
 from ensemble_runtime.programs.transforms.base import Array
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from ensemble_runtime.data.tables.file_values import map_paths
 from ensemble_runtime.data.tables.json_values import JsonValueError, dump_json
-from ensemble_runtime.programs.transforms.records import HttpStatusError
+from ensemble_runtime.programs.transforms.worker_interface import HttpStatusError
 
 _ERROR_STATUSES = range(400, 600)
 _MAX_MESSAGE_CHARACTERS = 2**16

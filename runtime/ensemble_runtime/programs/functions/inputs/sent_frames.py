@@ -19,7 +19,7 @@ from ensemble_runtime.data.tables.column_values import INTEGER_LIMITS, NULL_TEXT
 from ensemble_runtime.data.tables.frame_columns import NUMBERS_SUFFIX, Column, group_by_tensor
 from ensemble_runtime.data.tables.frames import FLOAT_DTYPES, group_rows
 from ensemble_runtime.data.tables.json_values import dump_json
-from ensemble_runtime.programs.functions.sent_records import JSON_TYPES, RecordReader, SentRecord, spell_cell
+from ensemble_runtime.programs.functions.inputs.sent_records import JSON_TYPES, RecordReader, SentRecord, spell_cell
 
 
 def group_records(records: Sequence[SentRecord]) -> list[list[int]]:

@@ -17,23 +17,23 @@ from ensemble_runtime.checks.batching import BatchGuard
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.combine.disagreement import SIGNAL_OUTPUTS
-from ensemble_runtime.programs.functions.member import concatenate, select_rows
-from ensemble_runtime.programs.functions.records import Items, RecordArguments, RecordBatch
-from ensemble_runtime.programs.functions.row_order import PermutedRowsError
-from ensemble_runtime.programs.functions.rows import UnfitRowsError
-from ensemble_runtime.programs.functions.separate import SeparateFunctions, name_member_results
-from ensemble_runtime.programs.functions.tables import Table, get_table_key, join_records
+from ensemble_runtime.programs.functions.inputs.record_arguments import GroupedRecords, Items, RecordArguments
+from ensemble_runtime.programs.functions.inputs.tables import Table, get_table_key, join_records
+from ensemble_runtime.programs.functions.pickled.member import concatenate, select_rows
+from ensemble_runtime.programs.functions.results.row_order import PermutedRowsError
+from ensemble_runtime.programs.functions.separate.base import SeparateFunctions, name_member_results
+from ensemble_runtime.programs.functions.tensors.rows import UnfitRowsError
 from ensemble_runtime.programs.functions.transform import (
-    BatchResult,
     RecordFailure,
     RequestOutcome,
     Requests,
     SavedRecordFunctions,
+    VectorizedResults,
     describe_failure,
 )
 from ensemble_runtime.programs.transforms.base import Array, BatchTransform, Tensors, TransformContext, slice_rows
 from ensemble_runtime.programs.transforms.chain import count_rows
-from ensemble_runtime.programs.transforms.records import (
+from ensemble_runtime.programs.transforms.worker_interface import (
     WHOLE_RESULT,
     MemberCall,
     RunContext,
@@ -73,7 +73,7 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
         for index, records in enumerate(requests):
             by_key.setdefault(get_table_key(records[0]), []).append(index)
 
-        results: dict[int, BatchResult] = {}
+        results: dict[int, VectorizedResults] = {}
         for indices in by_key.values():
             if len(indices) > 1 and context.can_merge():
                 merged = self._run_merged([requests[i] for i in indices], [owners[i] for i in indices], context)
@@ -93,7 +93,7 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
         except Exception as error:  # the worker reports it, and continues with the next request
             return _find_failure(error, records)
 
-    def _run_merged(self, requests: Requests, owners: Sequence[Array], context: RunContext) -> list[BatchResult]:
+    def _run_merged(self, requests: Requests, owners: Sequence[Array], context: RunContext) -> list[VectorizedResults]:
         """Return the result of each request from shared calls, or none if each must run alone.
 
         That repeats the functions, which is why the option `batched` excludes `sideEffects`.
@@ -109,7 +109,7 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
         first = 0
         for count in map(len, owners):
             results.append(
-                BatchResult(texts and texts[first : first + count], tensors and slice_rows(tensors, first, count))
+                VectorizedResults(texts and texts[first : first + count], tensors and slice_rows(tensors, first, count))
             )
             first += count
         return results
@@ -124,7 +124,7 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
             context.stop_merging(tensor)
         return tensor is not None
 
-    def _run_table(self, table: Table, owners: Array, context: RunContext) -> BatchResult:
+    def _run_table(self, table: Table, owners: Array, context: RunContext) -> VectorizedResults:
         """`owners` has the position of each record among all that run together."""
         if self._keeps_state:
             return self._run_groups_in_turn(self._preprocess_groups(_list_groups(table)), owners, context)
@@ -137,7 +137,7 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
         groups, rows = _join_rows(prepared)
         outputs = context.members.predict(MemberCall(rows, owners=owners.tolist()))
         if self._last_function is None:
-            return BatchResult(None, outputs)
+            return VectorizedResults(None, outputs)
         finished = []
         for group in groups:
             own_outputs = outputs if len(groups) == 1 else select_rows(outputs, group.positions)
@@ -146,7 +146,7 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
 
     def _run_groups_in_turn(
         self, prepared: Iterable[tuple[_Group, Tensors]], owners: Array, context: RunContext
-    ) -> BatchResult:
+    ) -> VectorizedResults:
         """Finish each group before the next one replaces what its preprocessing has left behind."""
         finished = []
         for group, rows in prepared:
@@ -160,7 +160,7 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
 
     def _run_on_originals(
         self, group: _Group, context: RunContext, unfit: EnsembleError
-    ) -> list[tuple[Array, BatchResult]]:
+    ) -> list[tuple[Array, VectorizedResults]]:
         """Like `_finish_group`, with the outputs of the original models."""
         count = group.table.count
         if count > 1 and any(member.runs_alone for member in self.layout.members):
@@ -168,7 +168,7 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
             return list(chain.from_iterable(self._run_on_originals(row, context, unfit) for row in rows))
         outputs = self._to_outputs(self._call_originals(group.table, group.arguments, context, unfit), context, unfit)
         if self._last_function is None:
-            return [(group.positions, BatchResult(None, outputs))]
+            return [(group.positions, VectorizedResults(None, outputs))]
         return self._finish_group(group, outputs, context)
 
     def _preprocess_table(self, table: Table) -> tuple[list[_Group], Tensors]:
@@ -188,7 +188,9 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
         except UnfitRowsError as unfit:
             raise unfit.error from unfit.__cause__
 
-    def _finish_group(self, group: _Group, outputs: Tensors, context: RunContext) -> list[tuple[Array, BatchResult]]:
+    def _finish_group(
+        self, group: _Group, outputs: Tensors, context: RunContext
+    ) -> list[tuple[Array, VectorizedResults]]:
         """Return the positions and the results of a group's parts. There are several if its rows are permuted."""
         try:
             return [(group.positions, self._write_results(group.table, outputs, context))]
@@ -201,23 +203,23 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
             finished += self._finish_group(part, select_rows(outputs, rows), context)
         return finished
 
-    def _write_results(self, table: Table, outputs: Tensors, context: RunContext) -> BatchResult:
+    def _write_results(self, table: Table, outputs: Tensors, context: RunContext) -> VectorizedResults:
         values = self._decode_outputs(outputs)
         result = self._call_last_function(values[None], table)
         texts = None
         if context.writes_json or WHOLE_RESULT in context.wanted:
             texts = self._results.dump_batch(result, table.count)
         if context.writes_json and not context.wanted:
-            return BatchResult(texts, None)
+            return VectorizedResults(texts, None)
         try:
             tensors = dict(self._results.write_batch(result, table.count))
         except EnsembleError:
             if texts is None:
                 raise
-            return BatchResult(texts, _to_whole_results(texts))
+            return VectorizedResults(texts, _to_whole_results(texts))
         for member in filter(None, values):
             tensors |= self._make_member_results(values[member], table, member)
-        return BatchResult(texts, tensors | {name: outputs[name] for name in SIGNAL_OUTPUTS if name in outputs})
+        return VectorizedResults(texts, tensors | {name: outputs[name] for name in SIGNAL_OUTPUTS if name in outputs})
 
     def _make_member_results(self, value: Any, records: RecordArguments, member: str | None) -> Tensors:
         result = self._call_last_function(value, records)
@@ -231,7 +233,7 @@ class BatchedFunctions(SeparateFunctions, SavedRecordFunctions, BatchTransform[F
         """See `BatchTransform.merge`."""
         if self._last_function is None:
             return outputs
-        batch = RecordBatch(self.layout.record, inputs)
+        batch = GroupedRecords(self.layout.record, inputs)
         try:
             return batch.map_groups(self._merge_group, outputs)
         except UnfitResultError as error:
@@ -276,7 +278,7 @@ def _to_whole_results(texts: Sequence[bytes]) -> Tensors:
     return {WHOLE_RESULT: np.fromiter(texts, object, len(texts))}
 
 
-def _join_results(finished: Sequence[tuple[Array, BatchResult]]) -> BatchResult:
+def _join_results(finished: Sequence[tuple[Array, VectorizedResults]]) -> VectorizedResults:
     """Return the results of several groups in the order of their records."""
     first = finished[0][1]
     if len(finished) == 1:
@@ -287,11 +289,11 @@ def _join_results(finished: Sequence[tuple[Array, BatchResult]]) -> BatchResult:
         joined = list(chain.from_iterable(result.texts or () for _, result in finished))
         texts = [joined[row] for row in np.argsort(np.concatenate(positions))]
     if first.tensors is None:
-        return BatchResult(texts, None)
+        return VectorizedResults(texts, None)
     batches = [dict(result.tensors or {}) for _, result in finished]
     if texts is not None and any(WHOLE_RESULT in batch for batch in batches):
-        return BatchResult(texts, _to_whole_results(texts))
-    return BatchResult(texts, concatenate(batches, positions))
+        return VectorizedResults(texts, _to_whole_results(texts))
+    return VectorizedResults(texts, concatenate(batches, positions))
 
 
 def _find_failure(error: Exception, records: Sequence[RecordArguments]) -> RecordFailure:

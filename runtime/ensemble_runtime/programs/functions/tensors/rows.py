@@ -13,7 +13,7 @@ from ensemble_runtime.config.transforms.base import ItemSpec, format_member_outp
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.programs.functions.layout import EnsembleLayout, Form, FunctionLayout, MemberLayout, Value
 from ensemble_runtime.programs.functions.structures import find_form, flatten_arguments, serialize
-from ensemble_runtime.programs.functions.values import decode_value, encode_leaves
+from ensemble_runtime.programs.functions.tensors.values import decode_value, encode_leaves
 from ensemble_runtime.programs.transforms.base import (
     Array,
     InvalidItemError,
@@ -22,7 +22,7 @@ from ensemble_runtime.programs.transforms.base import (
     add_batch_axis,
     take_row,
 )
-from ensemble_runtime.programs.transforms.checks import check_row_lengths, conform_tensors, has_shape
+from ensemble_runtime.programs.transforms.validation import check_row_lengths, conform_tensors, has_shape
 
 SAVE_AGAIN = "if that is intended, add such a record to `data`, and save the ensemble again"
 

@@ -14,12 +14,12 @@ from ensemble_runtime.data.tables.file_values import NAME_SUFFIX, TYPE_SUFFIX, F
 from ensemble_runtime.data.tables.frames import decode_values, group_rows
 from ensemble_runtime.data.tables.sent_records import Params
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.programs.functions.inputs.uploads import TemporaryFiles
 from ensemble_runtime.programs.functions.layout import Form, Leaf, Record
-from ensemble_runtime.programs.functions.member import concatenate, select_rows
-from ensemble_runtime.programs.functions.row_order import PermutedRowsError
+from ensemble_runtime.programs.functions.pickled.member import concatenate, select_rows
+from ensemble_runtime.programs.functions.results.row_order import PermutedRowsError
 from ensemble_runtime.programs.functions.structures import find_form, to_array
-from ensemble_runtime.programs.functions.uploads import TemporaryFiles
-from ensemble_runtime.programs.functions.values import decode_leaf
+from ensemble_runtime.programs.functions.tensors.values import decode_leaf
 from ensemble_runtime.programs.transforms.base import Array, InvalidItemError, Tensors, TransformError, take_row
 from ensemble_runtime.programs.transforms.chain import count_rows
 
@@ -134,7 +134,7 @@ class Items(RecordArguments):
 _GroupFunction = Callable[[Items, Tensors], dict[str, Array]]
 
 
-class RecordBatch:
+class GroupedRecords:
     """The records of several requests, in groups that get the same dtypes."""
 
     def __init__(self, layout: Record, tensors: Tensors, groups: list[Array] | None = None) -> None:
@@ -164,7 +164,7 @@ class RecordBatch:
             return function(items, outputs)
         except PermutedRowsError as error:
             groups = error.groups
-        return RecordBatch(self._layout, items.tensors, groups).map_groups(function, outputs)
+        return GroupedRecords(self._layout, items.tensors, groups).map_groups(function, outputs)
 
 
 def join_tensors(records: Sequence[Items]) -> Tensors:

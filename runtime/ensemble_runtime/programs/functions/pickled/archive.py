@@ -26,7 +26,7 @@ from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.models.devices.estimator_threads import limit_estimator_threads
 from ensemble_runtime.models.devices.placement import ON_CPU, Placement, find_placed_class, load_pickle
 from ensemble_runtime.programs.functions.layout import LAYOUT_FILE
-from ensemble_runtime.programs.functions.settings import Settings, apply_settings
+from ensemble_runtime.programs.functions.process.settings import Settings, apply_settings
 from ensemble_runtime.util.installation import is_image
 from ensemble_runtime.util.optional_dependencies import preload
 
@@ -43,7 +43,7 @@ _NO_FILES: Mapping[str, Path] = MappingProxyType({})
 _modules_lock = threading.RLock()
 
 
-class Header(BaseModel):
+class ArchiveHeader(BaseModel):
     """The metadata of the pickled objects, which can be read without loading them."""
 
     version: int = FORMAT_VERSION
@@ -87,14 +87,14 @@ def add_cache(function: Callable[..., Any], parameters: Mapping[str, Any]) -> ob
     return functools.lru_cache(parameters["maxsize"], parameters["typed"])(function)
 
 
-def write_archive(path: Path, header: Header, layout: BaseModel, objects: bytes, **further: str) -> None:
+def write_archive(path: Path, header: ArchiveHeader, layout: BaseModel, objects: bytes, **further: str) -> None:
     """Write an archive. `further` has the content of other entries. Equal arguments give equal files."""
     with zipfile.ZipFile(path, "w") as archive:
         write_entries(archive, "", header, layout, objects, **further)
 
 
 def write_entries(
-    archive: zipfile.ZipFile, prefix: str, header: Header, layout: BaseModel, objects: bytes, **further: str
+    archive: zipfile.ZipFile, prefix: str, header: ArchiveHeader, layout: BaseModel, objects: bytes, **further: str
 ) -> None:
     """Like `write_archive`, into the folder `prefix` of an open file."""
     entries: dict[str, str | bytes] = {
@@ -129,7 +129,7 @@ def read_archive(
     Raises:
         ModelInvalidError: The archive is from another version of Python or a later release, or a package is missing.
     """
-    header = Header.model_validate_json((root / _HEADER).read_bytes())
+    header = ArchiveHeader.model_validate_json((root / _HEADER).read_bytes())
     _check_versions(header)
     for filename, lines in header.sources.items():
         text = [lines.get(number, "\n") for number in range(1, max(lines) + 1)]
@@ -172,13 +172,13 @@ def use_own_modules(objects: Mapping[str, Any]) -> Iterator[None]:
         yield
 
 
-def _list_used_modules(header: Header) -> set[str]:
+def _list_used_modules(header: ArchiveHeader) -> set[str]:
     """Return the loaded modules, and those that a function may import later. An image may lack all others."""
     modules = {name for name, module in list(sys.modules.items()) if module is not None}
     return modules | {"sklearn" if name == SCIKIT_LEARN else name for name in to_versions(header.pins)} | {"decimal"}
 
 
-def _check_versions(header: Header) -> None:
+def _check_versions(header: ArchiveHeader) -> None:
     if header.version > FORMAT_VERSION:
         raise ModelInvalidError(f"got format version {header.version}, expected at most {FORMAT_VERSION}; upgrade")
     saved = to_versions(header.pins)[PYTHON]
@@ -192,7 +192,7 @@ def _check_versions(header: Header) -> None:
         logger.warning("the saved code was %s, so the predictions may be wrong; %s", mismatch, REMEDY)
 
 
-def _suggest_packages(header: Header, error: ImportError) -> str:
+def _suggest_packages(header: ArchiveHeader, error: ImportError) -> str:
     if is_image():
         return IMAGE_REMEDY
     package = normalize_name((error.name or "").partition(".")[0])

@@ -1,22 +1,33 @@
-"""Runs a callable, or a model that could not be exported, as a Python member."""
+"""Runs a callable, or a model that could not be exported, as a Python member.
+
+A server warms up and measures a member on synthetic rows unless it has a samples file. No synthetic row is valid for
+a member whose arguments are serialized, so that one returns zeros for them, and can still start.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import functools
+import logging
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.config import Datatype
 from ensemble_runtime.data.tables.frames import group_rows
 from ensemble_runtime.models.backends.python import LoadContext
+from ensemble_runtime.models.backends.real_rows import REAL_ROWS
 from ensemble_runtime.models.devices.placement import Placement, apply_placement
-from ensemble_runtime.programs.functions.archive import PLACEMENT_KEY, read_archive, use_own_modules
-from ensemble_runtime.programs.functions.calls import call_model
 from ensemble_runtime.programs.functions.layout import CLASSES_KEY, MemberLayout
+from ensemble_runtime.programs.functions.pickled.archive import PLACEMENT_KEY, read_archive, use_own_modules
+from ensemble_runtime.programs.functions.serialization.tensors import has_header
 from ensemble_runtime.programs.functions.structures import serialize
-from ensemble_runtime.programs.functions.synthetic import is_synthetic, make_placeholders
-from ensemble_runtime.programs.functions.values import decode_value
+from ensemble_runtime.programs.functions.tensors.calls import call_model
+from ensemble_runtime.programs.functions.tensors.values import decode_value
 from ensemble_runtime.programs.transforms.base import Array, Tensors, slice_rows, take_row
+from ensemble_runtime.programs.transforms.chain import count_rows
+
+logger = logging.getLogger(__name__)
 
 
 class SavedCallable:
@@ -86,3 +97,27 @@ def concatenate(batches: list[dict[str, Array]], groups: list[Array] | None = No
     """Join batches. If they are the results of `groups`, their rows return to their original order."""
     joined = {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
     return joined if groups is None else select_rows(joined, np.argsort(np.concatenate(groups)))
+
+
+def is_synthetic(layout: MemberLayout, inputs: Tensors) -> bool:
+    """Return whether no row holds the serialized arguments that a member needs. Those of a request always do."""
+    arguments = layout.arguments
+    return arguments.is_serialized and not any(map(has_header, inputs[arguments.tensors[0]]))
+
+
+def make_placeholders(
+    layout: MemberLayout, outputs: Mapping[str, tuple[str, list[int]]], inputs: Tensors
+) -> dict[str, Array]:
+    """Return zeros for each output, given its datatype and its shape."""
+    if not REAL_ROWS.tensors:
+        _warn_once(layout.member)
+    placeholders = {}
+    for name, (datatype, shape) in outputs.items():
+        dtype = "S1" if datatype == Datatype.BYTES else Datatype(datatype).numpy
+        placeholders[name] = np.zeros((count_rows(inputs), *map(abs, shape)), dtype)
+    return placeholders
+
+
+@functools.cache
+def _warn_once(member: str) -> None:
+    logger.warning("member '%s' is neither warmed up nor measured: that needs the rows of `verification`", member)

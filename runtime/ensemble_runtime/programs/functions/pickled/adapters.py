@@ -9,8 +9,8 @@ from typing import Any
 
 from ensemble_runtime.config.transforms.functions import LIST_KEY
 from ensemble_runtime.data.tables.file_values import map_paths
-from ensemble_runtime.programs.functions.result_values import split_result
-from ensemble_runtime.programs.functions.row_order import check_row_order
+from ensemble_runtime.programs.functions.results.conversion import split_result
+from ensemble_runtime.programs.functions.results.row_order import check_row_order
 
 TEXT_KEY = "text"
 """The key of each string, if `data` is a list of strings."""
