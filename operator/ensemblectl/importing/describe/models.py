@@ -11,7 +11,6 @@ import logging
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from contextvars import copy_context
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +26,6 @@ from ensemble_runtime.config.model_description import (
     ModelEvidence,
     ResolvedModel,
     Sample,
-    SampleColumn,
     SampleOutput,
     Signature,
     TensorSignature,
@@ -37,11 +35,14 @@ from ensemble_runtime.data.tables.synthetic_texts import synthetic_texts
 from ensemble_runtime.data.versions.files import read_file_versions
 from ensemble_runtime.data.versions.installed import explain_load_error
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
-from ensemble_runtime.models.backends.base import Array, UncheckedModel, make_trusted_source
+from ensemble_runtime.models.backends.base import Array, Inspection, UncheckedModel, make_trusted_source
 from ensemble_runtime.models.backends.checks import classify_errors, make_plausible, summarize_error
-from ensemble_runtime.models.backends.example_tables import SAMPLE_TABLE
-from ensemble_runtime.models.backends.pickles import ALLOW_PICKLE
-from ensemble_runtime.models.backends.registry import architecture_hash, detect_format, get_backend, read_signature
+from ensemble_runtime.models.backends.registry import (
+    architecture_hash,
+    configure_backend,
+    detect_format,
+    read_signature,
+)
 from ensemble_runtime.util.registry import PluginError
 from ensemblectl.importing.describe.metadata import read_metadata, with_audio_length, with_classes
 from ensemblectl.importing.describe.sample_rows import keep_first_rows, make_rows, with_sample_rows
@@ -75,17 +76,8 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
 
     Input shapes that a file lacks (a scripted torch model has only names) come from the request or the other files.
     """
-    # The opt-in and the rows apply to this request only, so they are set in a context of its own.
-    context = copy_context()
-    context.run(ALLOW_PICKLE.set, request.allow_pickle)
-    context.run(SAMPLE_TABLE.set, request.table)
-    records = _describe_files(request, cache)
-    yield from iter(lambda: context.run(next, records, None), None)
-
-
-def _describe_files(request: DescriptionRequest, cache: Path) -> Iterator[DescribedModel]:
     paths = [_local_path(file, request, cache) for file in request.files]
-    found = [_try_read_signature(path) for path in paths]
+    found = [_try_read_signature(path, request) for path in paths]
     known = [signature for signature in found if isinstance(signature, Signature)]
     for file, path, signature in zip(request.files, paths, found, strict=True):
         if not isinstance(signature, Signature):
@@ -102,6 +94,10 @@ def _describe_files(request: DescriptionRequest, cache: Path) -> Iterator[Descri
             yield _reject_file(file, path, str(error), request)
 
 
+def _make_inspection(request: DescriptionRequest) -> Inspection:
+    return Inspection(request.allow_pickle, request.table)
+
+
 def _reject_file(file: str, path: Path, error: str, request: DescriptionRequest) -> DescribedModel:
     pins = read_file_versions(path, request.resolved.get(file, ResolvedModel()).trained_with)
     return DescribedModel(file=file, refused=explain_load_error(error, pins))
@@ -110,14 +106,15 @@ def _reject_file(file: str, path: Path, error: str, request: DescriptionRequest)
 def _describe_file(
     file: str, path: Path, signature: Signature, known: Sequence[Signature], request: DescriptionRequest, cache: Path
 ) -> DescribedModel:
+    inspection = _make_inspection(request)
     digest = request.digests.get(file)
     if digest is None:
-        digest = fetch(make_trusted_source(path, signature), cache).sha256
+        digest = fetch(make_trusted_source(path, signature, inspection), cache).sha256
     resolved = request.resolved.get(file, ResolvedModel())
     declared = signature.model_copy(update={"inputs": resolved.inputs})
     complete = _complete_signature(signature, [declared, *known], request)
     siblings = SiblingFiles(file if file in request.digests else path.as_uri(), cache)
-    evidence = _read_evidence(path, signature.format)
+    evidence = _read_evidence(path, signature.format, inspection)
     metadata = read_metadata(siblings, resolved.metadata | evidence.metadata | _name_features(signature))
     if metadata.fit_signature is not None and not request.shapes:
         complete = metadata.fit_signature(complete)
@@ -131,7 +128,7 @@ def _describe_file(
     return DescribedModel(
         file=file,
         sha256=digest,
-        architecture=architecture_hash(path, signature.format),
+        architecture=architecture_hash(path, signature.format, inspection),
         signature=complete.model_copy(update={"trained_with": pins}),
         sample=with_classes(observed, metadata.classes),
         images=metadata.images,
@@ -154,13 +151,14 @@ def _name_features(signature: Signature) -> dict[str, str]:
 
 def _run_model(path: Path, signature: Signature, request: DescriptionRequest) -> tuple[Signature, Sample]:
     """Run a model on synthetic inputs. The user's code gets the user's rows, of which some become its examples."""
+    inspection = _make_inspection(request)
     table = request.table
     if signature.inputs and signature.inputs[0].takes_any_columns and not table:
         raise ModelInvalidError("takes a DataFrame with any columns; pass --data SAMPLE.csv to name them")
     if not table or not format_info(signature.format).runs_code:
-        sample = sample_model(path, signature, _find_longest_row(signature, request))
-        return _probe_infinity(path, signature, table), sample
-    run = _open_model(path, signature)
+        sample = sample_model(path, signature, inspection, _find_longest_row(signature, request))
+        return _probe_infinity(path, signature, inspection), sample
+    run = _open_model(path, signature, inspection)
     signature = with_sample_rows(run, signature, table)
     return keep_first_rows(signature, _EXAMPLE_ROWS), _probe(run, signature.inputs)
 
@@ -183,15 +181,15 @@ def _find_longest_row(signature: Signature, request: DescriptionRequest) -> int:
     return max(lengths)
 
 
-def _probe_infinity(path: Path, signature: Signature, table: Sequence[SampleColumn]) -> Signature:
+def _probe_infinity(path: Path, signature: Signature, inspection: Inspection) -> Signature:
     """If `--data` has infinite values, try them on a graph that takes a matrix. It may hold trees."""
-    if len(signature.inputs) != 1 or not any(column.has_infinity for column in table):
+    if len(signature.inputs) != 1 or not any(column.has_infinity for column in inspection.table):
         return signature
     (tensor,) = signature.inputs
     is_matrix = len(tensor.shape or ()) == 2 and tensor.datatype is not None and tensor.datatype.fractions
     if tensor.features or not is_matrix:
         return signature
-    is_accepted = _accepts_infinity(_open_model(path, signature), tensor)
+    is_accepted = _accepts_infinity(_open_model(path, signature, inspection), tensor)
     return signature.model_copy(update={"inputs": (tensor.model_copy(update={"accepts_infinity": is_accepted}),)})
 
 
@@ -204,15 +202,15 @@ def _accepts_infinity(run: UncheckedModel, tensor: TensorSignature) -> bool:
     return all(np.isfinite(values).all() for values in arrays if values is not None and values.dtype.kind == "f")
 
 
-def _open_model(path: Path, signature: Signature) -> UncheckedModel:
+def _open_model(path: Path, signature: Signature, inspection: Inspection) -> UncheckedModel:
     with classify_errors("cannot be loaded", ModelInvalidError):
-        return get_backend(signature.format).open_unchecked(path, signature)
+        return configure_backend(signature.format, inspection).open_unchecked(path, signature)
 
 
-def _read_evidence(path: Path, model_format: str) -> ModelEvidence:
+def _read_evidence(path: Path, model_format: str, inspection: Inspection) -> ModelEvidence:
     """Return a file's evidence; without it, `init` decides by the sample outputs."""
     try:
-        return get_backend(model_format).read_evidence(path)
+        return configure_backend(model_format, inspection).read_evidence(path)
     except Exception as error:  # model libraries raise arbitrary exceptions
         logger.warning("%s: cannot inspect the graph: %s", path.name, summarize_error(error))
         return ModelEvidence()
@@ -240,10 +238,10 @@ def _local_path(file: str, request: DescriptionRequest, cache: Path) -> Path:
     return fetch(ModelSource(uri=file, format=ModelFormat.ONNX, sha256=request.digests[file]), cache).path
 
 
-def _try_read_signature(path: Path) -> Signature | str:
+def _try_read_signature(path: Path, request: DescriptionRequest) -> Signature | str:
     """Return a file's signature, or the error message if it is not a model."""
     try:
-        return read_signature(path, detect_format(path))
+        return read_signature(path, detect_format(path), inspection=_make_inspection(request))
     except ModelInvalidError as error:
         return str(error)
 
@@ -289,7 +287,7 @@ def _infer_from_others(tensor: TensorSignature, index: int, count: int, others: 
     return tensor.model_copy(update={"shape": (-1, *(source.shape or ())[1:]), "datatype": source.datatype})
 
 
-def sample_model(path: Path, signature: Signature, real_length: int = 0) -> Sample:
+def sample_model(path: Path, signature: Signature, inspection: Inspection, real_length: int) -> Sample:
     """Run a model on synthetic inputs.
 
     Args:
@@ -300,7 +298,7 @@ def sample_model(path: Path, signature: Signature, real_length: int = 0) -> Samp
         ModelInvalidError: The model cannot be loaded, or rejects all inputs that were tried.
         OutOfMemoryError: The model does not fit in memory.
     """
-    run = _open_model(path, signature)
+    run = _open_model(path, signature, inspection)
     named = {tensor.name: tensor.classes for tensor in signature.outputs or () if tensor.classes}
     if named:
         found = _probe(run, signature.inputs, real_length)

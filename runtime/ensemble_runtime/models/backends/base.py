@@ -6,6 +6,7 @@ import logging
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
@@ -15,10 +16,10 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelSource, Precision, TensorSpec
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.model_description import ModelEvidence, Signature, TensorSignature
+from ensemble_runtime.config.model_description import ModelEvidence, SampleColumn, Signature, TensorSignature
 from ensemble_runtime.data.tables.columns import format_names
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.models.backends.pickles import ALLOW_PICKLE, has_pickle
+from ensemble_runtime.models.backends.pickles import has_pickle
 
 logger = logging.getLogger(__name__)
 
@@ -56,6 +57,19 @@ class Model(Protocol):
         """
 
 
+@dataclass(frozen=True)
+class Inspection:
+    """The user's options for reading a file that no manifest describes yet, as in `ensemblectl init`."""
+
+    allow_pickle: bool = False
+    """It stands for `model.allowPickle`."""
+    table: Sequence[SampleColumn] = ()
+    """The rows of `--data`, from which a signature takes the types that its file does not record."""
+
+
+DEFAULT_INSPECTION = Inspection()
+
+
 class ModelBackend(ABC):
     """A model file format: detects its files, reads their signatures and loads them.
 
@@ -75,6 +89,8 @@ class ModelBackend(ABC):
             def load(self, member, path, inputs, outputs, device):
                 return LinearModel(np.load(path))  # any object with `Model.predict`
     """
+
+    inspection = DEFAULT_INSPECTION
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -144,7 +160,7 @@ class ModelBackend(ABC):
         The caller must have the user's permission if the format runs code.
         """
         inputs, outputs = signature_specs(signature)
-        member = Member(name="model", model=make_trusted_source(path, signature))
+        member = Member(name="model", model=make_trusted_source(path, signature, self.inspection))
         model = self.load(member, path, inputs, outputs, default_cpu_device())
         names = [tensor.name for tensor in signature.outputs or ()]
         return lambda batch: [(name, array.copy()) for name, array in zip(names, model.predict(batch), strict=True)]
@@ -162,7 +178,7 @@ class ModelBackend(ABC):
         return None
 
 
-def make_trusted_source(path: Path, signature: Signature) -> ModelSource:
+def make_trusted_source(path: Path, signature: Signature, inspection: Inspection = DEFAULT_INSPECTION) -> ModelSource:
     """Return the source of a local file, with permission to run its code if it is a program."""
     name = signature.class_name
     return ModelSource(
@@ -170,7 +186,7 @@ def make_trusted_source(path: Path, signature: Signature) -> ModelSource:
         format=signature.format,
         class_name=name,
         allow_code=bool(name),
-        allow_pickle=bool(signature.modules) or (signature.is_pickled and ALLOW_PICKLE.get()),
+        allow_pickle=bool(signature.modules) or (signature.is_pickled and inspection.allow_pickle),
         modules=signature.modules or None,
     )
 

@@ -15,34 +15,43 @@ from ensemble_runtime.config import Member, TensorSpec
 from ensemble_runtime.config.model_description import Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.backends.attributes import read_attributes
-from ensemble_runtime.models.backends.base import Array, Model, default_cpu_device, make_trusted_source, signature_specs
+from ensemble_runtime.models.backends.base import (
+    Array,
+    Inspection,
+    Model,
+    default_cpu_device,
+    make_trusted_source,
+    signature_specs,
+)
 from ensemble_runtime.models.backends.checks import check_outputs, synthetic_inputs
-from ensemble_runtime.models.backends.registry import detect_format, get_backend, read_signature
+from ensemble_runtime.models.backends.registry import configure_backend, detect_format, get_backend, read_signature
 
 _BATCH_SIZE = 5
 
 
-def check_backend(name: str, path: Path, outputs: Sequence[TensorSpec] = ()) -> None:
+def check_backend(name: str, path: Path, outputs: Sequence[TensorSpec] = (), *, allow_pickle: bool = False) -> None:
     """Check that a registered backend detects, describes and loads a model file as the runtime expects.
 
     Args:
         name: The backend's entry-point name.
         path: A small, deterministic, self-contained FP32 model in that format.
         outputs: The model's outputs, if its signature does not state them.
+        allow_pickle: Whether the file may be unpickled.
 
     Raises:
         AssertionError: The backend violates the `ModelBackend` or `Model` contract.
         ModelInvalidError: The file cannot be read, or the outputs have the wrong shape or datatype.
     """
-    backend = get_backend(name)
+    inspection = Inspection(allow_pickle)
+    backend = configure_backend(name, inspection)
     assert (detected := detect_format(path)) == name, f"the file is detected as {detected}"
-    signature = read_signature(path, name)
+    signature = read_signature(path, name, inspection=inspection)
     assert signature.format == name, f"the signature names the format {signature.format}"
     input_specs, output_specs = resolve_specs(signature, outputs)
 
     with tempfile.TemporaryDirectory() as folder:
         cached = shutil.copyfile(path, Path(folder, "cached"))  # files in the model cache have no suffix
-        member = Member(name="model", model=make_trusted_source(cached, signature))
+        member = Member(name="model", model=make_trusted_source(cached, signature, inspection))
         model = backend.load(member, cached, input_specs, output_specs, default_cpu_device())
         _check_attributes(model)
         batch = synthetic_inputs(model, input_specs, _BATCH_SIZE)
@@ -53,7 +62,7 @@ def check_backend(name: str, path: Path, outputs: Sequence[TensorSpec] = ()) -> 
             assert gap <= tolerances.FP32.relative, f"row {row} gives a different output alone than in a batch"
         unchecked = backend.open_unchecked(path, signature)(batch)
         assert len(unchecked) >= len(output_specs), "open_unchecked returns too few outputs"
-        _check_invalid_file(name, Path(folder, "invalid"))
+        _check_invalid_file(name, Path(folder, "invalid"), inspection)
 
 
 def resolve_specs(
@@ -84,11 +93,11 @@ def _check_attributes(model: Model) -> None:
         assert isinstance(flag, bool), "`runs_file` and `ignores_precision` must be bools"
 
 
-def _check_invalid_file(name: str, path: Path) -> None:
+def _check_invalid_file(name: str, path: Path, inspection: Inspection) -> None:
     path.write_bytes(b"\xff not a model")
     assert not get_backend(name).detect(path), "detect accepts an arbitrary file"
     try:
-        read_signature(path, name)
+        read_signature(path, name, inspection=inspection)
     except ModelInvalidError:
         return
     raise AssertionError("read_signature accepts an arbitrary file")

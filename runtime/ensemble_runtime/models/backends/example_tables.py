@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
 
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
 from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
-from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, SampleColumn
+from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse
 from ensemble_runtime.models.backends.base import Array
-
-SAMPLE_TABLE: ContextVar[Sequence[SampleColumn]] = ContextVar("SAMPLE_TABLE", default=())
-"""The rows of `ensemblectl init --data`, from which a signature takes the types that its file does not record."""
 
 
 def name_columns(columns: Sequence[ColumnSignature]) -> tuple[str, ...]:

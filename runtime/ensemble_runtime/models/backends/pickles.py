@@ -13,12 +13,8 @@ import zipfile
 import zlib
 from collections.abc import Generator
 from contextlib import closing, suppress
-from contextvars import ContextVar
 from pathlib import Path
 from typing import IO, Any
-
-ALLOW_PICKLE = ContextVar("ALLOW_PICKLE", default=False)
-"""Stands for `model.allowPickle` where there is no manifest yet, as in `ensemblectl init --allow-pickle`."""
 
 _HEAD_BYTES = 2**16
 _NUMPY_OBJECTS = re.compile(rb"\x93NUMPY.{4,6}\{[^\n]*['\"]\|?O\d*['\"]", re.DOTALL)

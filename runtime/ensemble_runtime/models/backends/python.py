@@ -23,7 +23,13 @@ import numpy as np
 from pydantic import ValidationError
 
 from ensemble_runtime.config import ColumnType, Datatype, Device, DeviceKind, Member, ModelSource, TensorSpec
-from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, Signature, TensorSignature
+from ensemble_runtime.config.model_description import (
+    ColumnSignature,
+    FeatureUse,
+    SampleColumn,
+    Signature,
+    TensorSignature,
+)
 from ensemble_runtime.data.tables.frames import map_row_groups
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.migrations.names import parse_source
@@ -39,7 +45,7 @@ from ensemble_runtime.models.backends.base import (
     signature_specs,
 )
 from ensemble_runtime.models.backends.checks import classify_error, summarize_error
-from ensemble_runtime.models.backends.example_tables import SAMPLE_TABLE, make_example_inputs, name_columns
+from ensemble_runtime.models.backends.example_tables import make_example_inputs, name_columns
 from ensemble_runtime.models.backends.python_inputs import InputReader, make_input_reader
 from ensemble_runtime.models.devices.binding import thread_count
 from ensemble_runtime.models.devices.estimator_threads import limit_estimator_threads
@@ -108,9 +114,9 @@ class PythonBackend(ModelBackend):
 
     def _parse(self, path: Path, class_name: str | None) -> Signature:
         name, attributes = _find_class(_read_source(path), class_name)
-        inputs = _parse_table(name, attributes.get("inputs")) or _parse_tensors(
-            name, "inputs", attributes.get("inputs")
-        )
+        declared_inputs = attributes.get("inputs")
+        table = _parse_table(name, declared_inputs, self.inspection.table)
+        inputs = table or _parse_tensors(name, "inputs", declared_inputs)
         outputs = _parse_tensors(name, "outputs", attributes.get("outputs"))
         return Signature(format=self.name, inputs=inputs, outputs=outputs, class_name=name)
 
@@ -140,7 +146,7 @@ class PythonBackend(ModelBackend):
         columns = list(table.features)
         specs, _ = make_example_inputs(columns, np.zeros((1, len(columns))))
         _, outputs = signature_specs(signature)
-        source = make_trusted_source(path, signature)
+        source = make_trusted_source(path, signature, self.inspection)
         member = Member.model_construct(name="model", model=source, columns=name_columns(columns))
         model = self.load(member, path, tuple(specs), outputs, default_cpu_device())
 
@@ -239,12 +245,12 @@ def _evaluate_literal(node: ast.expr | None) -> object:
         return None
 
 
-def _parse_table(class_name: str, node: ast.expr | None) -> tuple[TensorSignature, ...]:
+def _parse_table(class_name: str, node: ast.expr | None, sample: Sequence[SampleColumn]) -> tuple[TensorSignature, ...]:
     """Return the signature of a class that takes a DataFrame, or nothing if it takes tensors."""
     declared = _evaluate_literal(node)
     takes_any_columns = declared == ANY_COLUMNS
     if takes_any_columns:
-        types = {column.name: column.type for column in SAMPLE_TABLE.get()}
+        types = {column.name: column.type for column in sample}
     elif isinstance(declared, dict) and declared and all(isinstance(value, str) for value in declared.values()):
         types = {str(name): _parse_column_type(class_name, name, text) for name, text in declared.items()}
     else:

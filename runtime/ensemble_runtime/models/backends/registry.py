@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import logging
 from functools import cache
@@ -13,9 +14,8 @@ from ensemble_runtime.config.model_description import Signature
 from ensemble_runtime.data.model_files import identify_unsupported
 from ensemble_runtime.data.saved_objects import may_hold_estimator
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.models.backends.base import NOT_A_MODEL, ModelBackend
+from ensemble_runtime.models.backends.base import DEFAULT_INSPECTION, NOT_A_MODEL, Inspection, ModelBackend
 from ensemble_runtime.models.backends.checks import summarize_error
-from ensemble_runtime.models.backends.pickles import ALLOW_PICKLE
 from ensemble_runtime.util.installation import suggest_extras
 from ensemble_runtime.util.optional_dependencies import install_hint
 from ensemble_runtime.util.registry import PluginError, Registry
@@ -44,6 +44,13 @@ def get_backend(name: str) -> ModelBackend:
         return BACKENDS.load(name)(name)
     except PluginError as error:
         raise ModelInvalidError(f"`model.format`: {error}") from error
+
+
+def configure_backend(name: str, inspection: Inspection) -> ModelBackend:
+    """Return a copy of a format's backend with the user's options, so that an opt-in reaches no other caller."""
+    backend = copy.copy(get_backend(name))
+    backend.inspection = inspection
+    return backend
 
 
 def detect_format(path: Path) -> str:
@@ -84,15 +91,17 @@ def explain_format_mismatch(path: Path, declared: str) -> str | None:
     return f"this is a file in {detected}; set `model.format: {detected}`"
 
 
-def read_signature(path: Path, model_format: str, source: ModelSource | None = None) -> Signature:
+def read_signature(
+    path: Path, model_format: str, source: ModelSource | None = None, inspection: Inspection = DEFAULT_INSPECTION
+) -> Signature:
     """Read a file's inputs and outputs without running the model. `source` selects among the models of one file.
 
     Raises:
         ModelInvalidError: The file cannot be read in this format.
     """
     try:
-        backend = get_backend(model_format)
-        enforce_pickle_policy(path, model_format, ALLOW_PICKLE.get() if source is None else source.allow_pickle)
+        backend = configure_backend(model_format, inspection)
+        enforce_pickle_policy(path, model_format, inspection.allow_pickle if source is None else source.allow_pickle)
         if source is not None:
             return backend.read_source_signature(path, source)
         return _mark_pickled(backend.read_signature(path), path, model_format)
@@ -130,10 +139,10 @@ def describe_missing_package(model_format: str, error: ImportError) -> str:
     return f"{model_format} needs a package: {install_hint(error) or fallback}"
 
 
-def architecture_hash(path: Path, model_format: str) -> str | None:
+def architecture_hash(path: Path, model_format: str, inspection: Inspection = DEFAULT_INSPECTION) -> str | None:
     """Return a hash that is equal for models that differ only in their weights, or None if it cannot be computed."""
     try:
-        enforce_pickle_policy(path, model_format, ALLOW_PICKLE.get())
+        enforce_pickle_policy(path, model_format, inspection.allow_pickle)
         parts = get_backend(model_format).architecture_parts(path)
         if parts is None:
             return None

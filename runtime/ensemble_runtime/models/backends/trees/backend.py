@@ -35,8 +35,6 @@ from ensemble_runtime.data.versions.installed import collect_version_warnings
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.backends.base import Array, Model, ModelBackend, UncheckedModel
 from ensemble_runtime.models.backends.checks import summarize_error
-from ensemble_runtime.models.backends.example_tables import SAMPLE_TABLE
-from ensemble_runtime.models.backends.pickles import ALLOW_PICKLE
 from ensemble_runtime.models.backends.trees.features import is_exact_in_float32
 from ensemble_runtime.models.backends.trees.model import Estimator, TabularModel
 from ensemble_runtime.models.backends.trees.modules import import_from
@@ -93,7 +91,7 @@ class TabularBackend(ModelBackend):
 
     def read_source_signature(self, path: Path, source: ModelSource | None) -> Signature:
         estimator, modules = self._open(path, source)
-        sample = SAMPLE_TABLE.get()
+        sample = self.inspection.table
         if estimator.category_lists is not None:
             estimator = replace(estimator, features=estimator.category_lists.match_sample(sample))
         columns = probe_columns(estimator, sample)
@@ -175,7 +173,7 @@ class TabularBackend(ModelBackend):
             ImportError: The library is not installed.
         """
         is_pickled = self.is_pickled(path)
-        if is_pickled and not (source.allow_pickle if source else ALLOW_PICKLE.get()):
+        if is_pickled and not (source.allow_pickle if source else self.inspection.allow_pickle):
             raise ModelInvalidError(
                 "not a skops file, and a pickled model can run code when it is loaded; save it with `skops.io.dump`, "
                 f"or if you trust it, {'set `model.allowPickle: true`' if source else 'pass --allow-pickle'}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextvars
 import pickle
 import subprocess
 import sys
@@ -21,7 +20,6 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.autogluon.files import Header, write_file
 from ensemble_runtime.models.backends import registry
 from ensemble_runtime.models.backends.base import ModelBackend, default_cpu_device
-from ensemble_runtime.models.backends.pickles import ALLOW_PICKLE
 from ensemble_runtime.models.backends.torch.graph import suppress_warnings
 from ensemble_runtime.models.members.loader import load_member
 from ensemble_runtime.plugins import FormatInfo, check_backend
@@ -110,9 +108,7 @@ def write_autogluon_fold(path: Path) -> Path:
 )
 def test_registered_backend_conforms(name, onnx_mlp, spec, tmp_path):
     if name == "AutoGluon":
-        opted_in = contextvars.copy_context()
-        opted_in.run(ALLOW_PICKLE.set, True)
-        return opted_in.run(check_backend, name, write_autogluon_fold(tmp_path / "fold"))
+        return check_backend(name, write_autogluon_fold(tmp_path / "fold"), allow_pickle=True)
     if format_info(name).is_tabular:
         return check_backend(name, save(train(name, make_table()), tmp_path))
     path = onnx_mlp() if name == ModelFormat.ONNX else write_torch(name, tmp_path / "model.pt2")
