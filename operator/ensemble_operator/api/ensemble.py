@@ -35,7 +35,7 @@ from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.gpu_support import list_frameworks
 from ensemble_runtime.config.member import Engines, with_short_labels
 from ensemble_runtime.config.outputs import check_ensemble
-from ensemble_runtime.config.records import check_record_settings
+from ensemble_runtime.config.record_columns import check_record_settings
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.config.transforms.spec import (

@@ -13,8 +13,7 @@ from base64 import b64encode
 from io import BytesIO
 from typing import Any
 
-from ensemble_runtime.config.base import ColumnType, Datatype
-from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
+from ensemble_runtime.config.base import DEFAULT_EXAMPLES, ColumnType, Datatype
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.labels import LABEL_PARAMETER, list_optional_labels
 from ensemble_runtime.config.member import TensorSpec

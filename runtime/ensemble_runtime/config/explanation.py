@@ -10,7 +10,7 @@ from pydantic import Field, StringConstraints
 from ensemble_runtime.config.base import Schema
 from ensemble_runtime.config.combination import FieldError
 from ensemble_runtime.config.member import TensorSpec
-from ensemble_runtime.config.records import has_scalar_keys, list_record_keys
+from ensemble_runtime.config.record_columns import has_scalar_keys, list_record_keys
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
 from ensemble_runtime.config.transforms.spec import (
     Transformable,

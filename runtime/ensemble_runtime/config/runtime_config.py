@@ -23,7 +23,7 @@ from ensemble_runtime.config.explanation import Explanation, check_explanation
 from ensemble_runtime.config.features import check_exclusions
 from ensemble_runtime.config.member import Member, TensorSpec, with_short_labels
 from ensemble_runtime.config.outputs import check_ensemble, combined_spec
-from ensemble_runtime.config.records import check_record_settings
+from ensemble_runtime.config.record_columns import check_record_settings
 from ensemble_runtime.config.serving import Serving
 from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.config.transforms.base import ItemSignature

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.data.tables.synthetic_tables import make_synthetic_rows
+from ensemble_runtime.data.tables.synthetic import make_synthetic_rows
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.installation import suggest_extras
 from ensemblectl.clients.gateway.connection import connect, run_concurrently

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ensemble_runtime.config import ColumnType
-from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
+from ensemble_runtime.config.base import DEFAULT_EXAMPLES
 from ensemble_runtime.config.member import MAX_PADDED_TEXT_BYTES, TEXT_BYTES
 from ensemble_runtime.config.model_description import FeatureUse
 from ensemble_runtime.data.tables.parsing import NULL_WORDS

@@ -31,7 +31,7 @@ from ensemble_runtime.config.model_description import (
     TensorSignature,
 )
 from ensemble_runtime.data.storage.cache import fetch
-from ensemble_runtime.data.tables.synthetic_texts import synthetic_texts
+from ensemble_runtime.data.tables.synthetic import synthetic_texts
 from ensemble_runtime.data.versions.files import read_file_versions
 from ensemble_runtime.data.versions.installed import explain_load_error
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError

@@ -22,6 +22,7 @@ import logging
 import math
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -41,7 +42,6 @@ from ensemble_runtime.commands.profiling.processes import (
     ProfilingProcess,
     profiling_processes,
 )
-from ensemble_runtime.commands.profiling.training_versions import check_training_versions
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.config.batch_sizes import find_largest_useful_size
 from ensemble_runtime.config.formats import format_info
@@ -49,7 +49,15 @@ from ensemble_runtime.config.fusion import can_gain_from_fusion, can_gain_from_s
 from ensemble_runtime.config.sizes import has_large_rows
 from ensemble_runtime.data.storage.cache import fetch_member, is_available_locally, verified_path
 from ensemble_runtime.data.storage.external_data import total_model_bytes
-from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError
+from ensemble_runtime.data.versions.files import read_model_versions
+from ensemble_runtime.data.versions.installed import REMEDY, describe_mismatch, explain_load_error
+from ensemble_runtime.errors import (
+    EnsembleError,
+    ManifestError,
+    ModelInvalidError,
+    ModelUnavailableError,
+    OutOfMemoryError,
+)
 from ensemble_runtime.models.backends.real_rows import REAL_ROWS
 from ensemble_runtime.models.backends.registry import ARCHITECTURE_DIGITS, architecture_hash
 from ensemble_runtime.models.engines.base import SMALL_MODEL_BYTES
@@ -378,3 +386,23 @@ def _can_load_and_run(member: Member, request: CheckRequest, cache: Path) -> boo
     except (ModelUnavailableError, OutOfMemoryError):
         return False
     return True
+
+
+@contextmanager
+def check_training_versions(member: Member, path: Path) -> Iterator[None]:
+    """Enforce `requireVersions`, and otherwise name a difference of versions if the model fails within the block.
+
+    Raises:
+        ModelInvalidError: The versions differ and are required, or the block raised it.
+    """
+    source = member.model
+    if source.require_versions and (mismatch := describe_mismatch(read_model_versions(source.trained_with, path))):
+        raise ModelInvalidError(f"{member.name}: {mismatch}, and `requireVersions` is set; {REMEDY}")
+    try:
+        yield
+    except ModelInvalidError as error:
+        pins = read_model_versions(source.trained_with, path)
+        mismatch = describe_mismatch(pins)
+        if mismatch is None or mismatch in str(error):  # the loader names it if the model does not even load
+            raise
+        raise ModelInvalidError(explain_load_error(str(error), pins)) from error

@@ -11,7 +11,7 @@ import numpy as np
 import pandas
 
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
-from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
+from ensemble_runtime.config.base import DEFAULT_EXAMPLES
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.model_description import SampleColumn
 from ensemble_runtime.data.tables.columns import match_columns

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.data.tables.synthetic_tables import make_synthetic_rows
+from ensemble_runtime.data.tables.synthetic import make_synthetic_rows
 from ensemble_runtime.errors import (
     DataError,
     DeviceUnavailableError,

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config import ColumnType, Datatype, TensorSpec
-from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
+from ensemble_runtime.config.base import DEFAULT_EXAMPLES
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse
 from ensemble_runtime.models.backends.base import Array
 

@@ -1,4 +1,7 @@
-"""The steps before a model: column selection, and `prepare`, an ONNX graph, a Python class or a tokenizer."""
+"""The steps before a model: column selection, and `prepare`, which is an ONNX graph, a Python class or a tokenizer.
+
+A GPU may resize or round differently from a CPU, so a graph that runs there is first compared with itself on a CPU.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +17,20 @@ from typing import Self
 import numpy as np
 
 from ensemble_runtime.checks.outputs import relative_difference
-from ensemble_runtime.checks.tolerances import get_tolerance
+from ensemble_runtime.checks.tolerances import TF32, get_tolerance
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, Precision, TensorSpec
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.model_description import TensorSignature
 from ensemble_runtime.config.stacking import level_inputs
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.backends.base import Array, Model, default_cpu_device
-from ensemble_runtime.models.backends.checks import classify_error, is_out_of_memory, random_rows, summarize_error
+from ensemble_runtime.models.backends.checks import (
+    classify_error,
+    find_working_length,
+    is_out_of_memory,
+    random_rows,
+    summarize_error,
+)
 from ensemble_runtime.models.backends.registry import read_signature
 from ensemble_runtime.models.backends.tokenizer import (
     CPU_BUCKETS,
@@ -31,7 +40,7 @@ from ensemble_runtime.models.backends.tokenizer import (
     find_truncation_length,
     token_specs,
 )
-from ensemble_runtime.models.members.gpu_preprocess import CpuStep, find_step_difference
+from ensemble_runtime.models.engines.autotune import varied_rows
 from ensemble_runtime.models.members.narrow_images import is_center_crop_graph, trim_narrow_images
 from ensemble_runtime.models.members.preprocess_cache import PreprocessCache
 from ensemble_runtime.models.members.validation import find_max_length
@@ -52,6 +61,10 @@ _TEXTS = (
     "I am afraid, sad and very angry about what happened yesterday. ",
 )
 """Texts that differ in sentiment and topic, so that most models return distinct outputs for them."""
+_ROWS = 2
+_SHORT_LENGTH = 32
+_LONG_LENGTH = 700
+"""Larger than the inputs of common image models, so that a resize has to shrink the image."""
 
 
 class ColumnSelection:
@@ -374,3 +387,42 @@ class _RealTokensModel:
         self._tokenizer.set_truncation(length)
         texts = np.array([b"the of and to in " * length] * rows)
         return self._model.predict([*self._tokenizer.predict([texts]), *inputs[self._tensors :]])
+
+
+class CpuStep:
+    """A preprocessing step of a GPU member that runs on a CPU. It has no `framework`, so no engine compiles it."""
+
+    def __init__(self, step: Model) -> None:
+        self._step = step
+
+    def predict(self, inputs: Sequence[Array]) -> list[Array]:
+        """See `Model.predict`."""
+        return self._step.predict(inputs)
+
+
+def find_step_difference(on_gpu: Model, on_cpu: Model, inputs: Sequence[TensorSpec]) -> float:
+    """Return the largest difference between the outputs of two steps, relative to the largest value of a row.
+
+    This is more sensitive than comparing the members' outputs, since a model may ignore much of a synthetic image.
+    """
+    random = np.random.default_rng(0)
+    is_fixed = all(spec.fixed for spec in inputs)
+    largest = 0.0
+    for preferred in (_SHORT_LENGTH,) if is_fixed else (_SHORT_LENGTH, _LONG_LENGTH):
+        length = find_working_length(on_cpu, inputs, preferred)
+        batch = [varied_rows(spec, _ROWS, length, random) for spec in inputs]
+        try:
+            expected = _convert_to_floats(on_cpu.predict(batch))
+            actual = _convert_to_floats(on_gpu.predict(batch))
+        except Exception as error:  # the warm-up reports a step that fails
+            if is_out_of_memory(error):
+                raise
+            continue
+        # A dark pixel rounds as coarsely as a bright one, whatever the precision.
+        largest = max(largest, relative_difference(expected, actual, TF32.relative))
+    return largest
+
+
+def _convert_to_floats(outputs: Sequence[Array]) -> list[Array]:
+    """Pixels are integers, which may round differently and must not be compared as labels."""
+    return [values.astype(np.float32) if values.dtype.kind in "iu" else values.copy() for values in outputs]

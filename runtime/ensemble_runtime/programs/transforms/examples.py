@@ -8,7 +8,7 @@ import numpy as np
 
 from ensemble_runtime.config import OutputKind
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
-from ensemble_runtime.data.tables.synthetic_tables import make_synthetic_rows
+from ensemble_runtime.data.tables.synthetic import make_synthetic_rows
 from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemble_runtime.programs.transforms.chain import Chain
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
+from ensemble_runtime.config.base import DEFAULT_EXAMPLES
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.data.tables.file_values import FileContent
 from ensemble_runtime.data.tables.json_values import dump_json

@@ -1,4 +1,8 @@
-"""Selects ONNX Runtime's options and execution providers for a device, and creates sessions with them."""
+"""Creates ONNX Runtime's sessions for a device.
+
+ONNX Runtime can fail on a GPU without an error: it falls back to the CPU, and some releases compute some operators
+wrongly. This module selects the options and the execution providers, and detects both faults.
+"""
 
 from __future__ import annotations
 
@@ -6,18 +10,19 @@ import contextlib
 import ctypes
 import logging
 import sys
+from pathlib import Path
 from typing import Any
 
 import onnxruntime
 
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.config.gpu_support import GpuPlatform, format_install_command
+from ensemble_runtime.data.storage.external_data import has_marker
 from ensemble_runtime.errors import DeviceUnavailableError
 from ensemble_runtime.models.backends.checks import (
     is_out_of_memory,
     summarize_error,
 )
-from ensemble_runtime.models.backends.onnx.cuda_faults import find_faulty_operator
 from ensemble_runtime.models.backends.onnx.saturation import create_exact_session
 from ensemble_runtime.models.backends.onnx.session import create_cpu_session
 from ensemble_runtime.models.devices.binding import thread_count
@@ -25,6 +30,9 @@ from ensemble_runtime.models.devices.binding import thread_count
 logger = logging.getLogger(__name__)
 
 _CUDA_LIBRARIES = ("libcuda.so.1", "libcudart.so.{}", "libcublas.so.{}", "libcurand.so.10", "libcudnn.so.9")
+_FIXED_ANTIALIASING = {b"linear": (1, 30), b"cubic": (1, 23)}
+"""By mode, the first release whose antialiased Resize writes all values that its second pass reads."""
+_MARKER = b"antialias"
 
 
 def run_options(graph: str) -> Any:
@@ -150,3 +158,21 @@ def create_session(
 def uses_cuda(session: Any) -> bool:
     """Return whether a session has the CUDA provider."""
     return "CUDAExecutionProvider" in session.get_providers()
+
+
+def find_faulty_operator(model: bytes | str) -> str | None:
+    """Describe an operator of a serialized model, or of the model at a path, that must not run on a GPU."""
+    major, minor = onnxruntime.__version__.split(".")[:2]
+    faulty_modes = {mode for mode, fixed in _FIXED_ANTIALIASING.items() if (int(major), int(minor)) < fixed}
+    if not faulty_modes or not has_marker(model, _MARKER):  # parsing a model needs as much memory as its weights
+        return None
+    import onnx
+
+    from ensemble_runtime.models.backends.onnx.graph import get_attribute, walk_nodes
+
+    parsed = onnx.load_from_string(model if isinstance(model, bytes) else Path(model).read_bytes())
+    for node in walk_nodes(parsed):
+        is_antialiased = node.op_type == "Resize" and get_attribute(node, "antialias")
+        if is_antialiased and get_attribute(node, "mode") in faulty_modes:
+            return f"ONNX Runtime {onnxruntime.__version__} computes an antialiased Resize wrongly on a GPU"
+    return None

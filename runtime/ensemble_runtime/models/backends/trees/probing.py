@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config import ColumnType, Datatype, Member, TensorSpec
-from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
+from ensemble_runtime.config.base import DEFAULT_EXAMPLES
 from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, SampleColumn
 from ensemble_runtime.data.tables.column_values import INTEGER_LIMITS
 from ensemble_runtime.data.tables.columns import find_columns

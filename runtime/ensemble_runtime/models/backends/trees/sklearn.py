@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config import ColumnType
-from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
+from ensemble_runtime.config.base import DEFAULT_EXAMPLES
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.config.pins import format_release, parse_release
 from ensemble_runtime.errors import ModelInvalidError

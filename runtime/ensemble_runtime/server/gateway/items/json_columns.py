@@ -9,7 +9,7 @@ import json
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from ensemble_runtime.config.records import list_record_keys
+from ensemble_runtime.config.record_columns import list_record_keys
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.data.tables.columns import find_columns, list_json_columns
 from ensemble_runtime.data.tables.json_values import MAX_DEPTH

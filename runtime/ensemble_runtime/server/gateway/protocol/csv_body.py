@@ -7,7 +7,7 @@ from io import BytesIO
 from typing import Any
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.config.records import list_record_keys
+from ensemble_runtime.config.record_columns import list_record_keys
 from ensemble_runtime.data.tables.batches import Selection
 from ensemble_runtime.data.tables.columns import find_columns
 from ensemble_runtime.data.tables.csv_tables import CsvReader, limit_request_columns

@@ -14,7 +14,7 @@ from math import prod
 from typing import Any
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.config.records import list_record_keys
+from ensemble_runtime.config.record_columns import list_record_keys
 from ensemble_runtime.data.tables.column_values import RowIds
 from ensemble_runtime.data.tables.columns import find_columns
 from ensemble_runtime.server.gateway.errors import bad_request

@@ -9,7 +9,7 @@ from math import prod
 from typing import Any
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.config.records import has_scalar_keys, order_columns
+from ensemble_runtime.config.record_columns import has_scalar_keys, order_columns
 from ensemble_runtime.data.tables.sent_requests import EXPECTED_BODY
 from ensemble_runtime.server.gateway.errors import bad_request
 from ensemble_runtime.server.gateway.protocol.json_pieces import MAX_SPLIT_VALUES

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.labels import list_labels
-from ensemble_runtime.config.records import find_binary_output
+from ensemble_runtime.config.record_columns import find_binary_output
 from ensemble_runtime.config.serving import MlflowPredictions
 from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.server.gateway.protocol.layouts import BodyFormat

@@ -16,7 +16,7 @@ import orjson
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, TensorSpec
-from ensemble_runtime.config.records import has_scalar_keys, list_record_keys
+from ensemble_runtime.config.record_columns import has_scalar_keys, list_record_keys
 from ensemble_runtime.data.tables import json_values
 from ensemble_runtime.data.tables.columns import format_names
 from ensemble_runtime.server.gateway.errors import bad_request

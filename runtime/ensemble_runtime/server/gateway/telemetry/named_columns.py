@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import ColumnType, TensorSpec
 from ensemble_runtime.config.prediction_log import format_input_column
-from ensemble_runtime.config.records import has_scalar_keys, list_record_keys
+from ensemble_runtime.config.record_columns import has_scalar_keys, list_record_keys
 
 _ARROW_TYPES = {ColumnType.INTEGER: pa.int64(), ColumnType.BOOLEAN: pa.bool_()}
 

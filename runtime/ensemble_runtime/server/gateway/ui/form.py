@@ -17,10 +17,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
-from ensemble_runtime.config.base import ColumnType, Datatype
-from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
+from ensemble_runtime.config.base import DEFAULT_EXAMPLES, ColumnType, Datatype
 from ensemble_runtime.config.example_requests import has_named_columns, list_column_types, list_configuration_examples
-from ensemble_runtime.config.records import list_record_keys, order_columns
+from ensemble_runtime.config.record_columns import list_record_keys, order_columns
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spec import name_record_results
 from ensemble_runtime.data.tables.columns import find_columns

@@ -1,4 +1,7 @@
-"""Synthetic rows that are valid for an input's `examples` and `columnTypes`."""
+"""Synthetic rows and texts for warm-up, profiling and load generation.
+
+Random bytes would fail a model's own validation, so a row is valid for its input's `examples` and `columnTypes`.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.config.default_examples import DEFAULT_EXAMPLES
-from ensemble_runtime.data.tables.synthetic_texts import synthetic_texts
+from ensemble_runtime.config.base import DEFAULT_EXAMPLES
 
 _LONGEST_EXAMPLE = np.dtype("S4096")
+_WORDS = np.array(b"the of and to in is it that was for on with as his they at be this from have not but all".split())
+_MAX_WORDS = 24
 
 
 def make_synthetic_rows(
@@ -56,3 +60,16 @@ def _draw_example_rows(
     row_count = math.ceil(len(values) / math.prod(shape[1:]))
     rows = np.resize(values, (row_count, *shape[1:]))
     return rows[random.integers(0, row_count, shape[0])]
+
+
+def synthetic_texts(
+    shape: Sequence[int], max_bytes: int, random: np.random.Generator, examples: Sequence[str] = ()
+) -> NDArray[Any]:
+    """Return texts of at most `max_bytes` bytes: the examples in rotation, or else a few common words each."""
+    if examples:
+        return np.resize(np.array([text.encode() for text in examples], f"S{max_bytes}"), shape)
+    count = int(np.prod(shape))
+    texts = [
+        b" ".join(random.choice(_WORDS, random.integers(1, _MAX_WORDS + 1)).tolist())[:max_bytes] for _ in range(count)
+    ]
+    return np.array(texts, f"S{max_bytes}").reshape(shape)
