@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from ensemble_runtime.models.partition.schedule import Flow, Link, SchedulingProblem, Task
+from ensemble_runtime.models.partition.schedule import Flow, Link, OperatorGroup, SchedulingProblem
 
 
 def stacked(
@@ -23,7 +23,7 @@ def stacked(
     tasks, flows = [], []
     for layer in range(layers):
         for chunk in range(chunks):
-            tasks.append(Task(f"layer{layer}.{chunk}", (0.001 / speed, 0.001), (f"weights{layer}",), 1000))
+            tasks.append(OperatorGroup(f"layer{layer}.{chunk}", (0.001 / speed, 0.001), (f"weights{layer}",), 1000))
             index = layer * chunks + chunk
             above = [index + chunks] if layer + 1 < layers else []
             following = [index + 1] if chunk + 1 < chunks else []
@@ -49,7 +49,7 @@ def random_graph(seed: int, count: int) -> SchedulingProblem:
     for i in range(count):
         seconds = random_.expovariate(1) + 0.05
         other = seconds * random_.choice(ratios) * random_.uniform(0.9, 1.1)
-        tasks.append(Task(f"t{i}", (seconds, other), (f"w{i % groups}",), random_.randrange(100)))
+        tasks.append(OperatorGroup(f"t{i}", (seconds, other), (f"w{i % groups}",), random_.randrange(100)))
     flows = [Flow(f"f{i}", random_.randrange(1, 1000), i, tuple(sorted(after[i])), not after[i]) for i in range(count)]
     first = tuple(i for i in range(count) if not any(i in found for found in after))
     flows.append(Flow("x", random_.randrange(1, 1000), None, first))

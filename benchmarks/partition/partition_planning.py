@@ -29,10 +29,10 @@ from ensemble_runtime.models.partition.planning import (
 )
 from ensemble_runtime.models.partition.schedule import (
     SCARCE,
+    OperatorGroup,
     Schedule,
     SchedulingProblem,
     SimulatedGpu,
-    Task,
 )
 from ensemble_runtime.models.partition.search import (
     MAX_TASKS,
@@ -168,7 +168,7 @@ def _off(graph: Graph) -> list[float]:
 def _sped_up(way: SchedulingProblem, speedup: float) -> SchedulingProblem:
     """Apply a speedup to a simulated GPU that is as fast as the core, leaving its launch overhead unchanged."""
 
-    def faster(task: Task) -> Task:
+    def faster(task: OperatorGroup) -> OperatorGroup:
         here, core = task.seconds
         assert here is not None and core is not None, "both run everything"
         return replace(task, seconds=(here - core + core / speedup, core))

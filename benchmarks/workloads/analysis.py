@@ -25,7 +25,7 @@ from benchmarks.workloads.analysis_ensembles import (
     select_live,
 )
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, judge, pool
+from ensemble_runtime.config.analysis import Analysis, AnalysisState, AnalysisSums, judge, pool
 from ensemble_runtime.models.evaluation.live_agreement import MirrorResult, VersionComparator
 
 MEMBERS = ("first", "second")
@@ -58,7 +58,7 @@ class Trial:
     @property
     def has_passed(self) -> bool:
         """Whether the candidate would serve."""
-        return judge(Analysis(), self.sums).outcome is Outcome.PASSED
+        return judge(Analysis(), self.sums).outcome is AnalysisState.PASSED
 
 
 def build_config(ensemble: Ensemble, width: int) -> RuntimeConfig:
@@ -99,7 +99,7 @@ def analyze(ensemble: Ensemble, current: Sequence[Any], candidate: Sequence[Any]
         rows = np.arange(first, first + BATCH_ROWS) % len(current[0])
         batch = comparator.compare(_serve(ensemble, current, rows), _serve(ensemble, candidate, rows), rows.tolist())
         sums = pool([sums, batch])
-        if judge(Analysis(), sums).outcome is not Outcome.UNDECIDED:
+        if judge(Analysis(), sums).outcome is not AnalysisState.UNDECIDED:
             break
     return sums
 

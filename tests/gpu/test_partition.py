@@ -17,7 +17,7 @@ from ensemble_runtime.config import Device, PartitionObjective
 from ensemble_runtime.errors import OutOfMemoryError
 from ensemble_runtime.models.backends.onnx.model import OnnxModel
 from ensemble_runtime.models.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.models.partition.graph import Placement, parse_graph
+from ensemble_runtime.models.partition.graph import OperatorPlacement, parse_graph
 from ensemble_runtime.models.partition.measure import measure_links, measure_operators
 from ensemble_runtime.models.partition.partitioned_model import PartitionedModel, load_partitioned, load_split
 from ensemble_runtime.models.partition.rewrite import alternate_layers, split_recurrent, splittable_operators
@@ -77,7 +77,7 @@ def test_sequence_lengths_are_read_in_host_memory(devices: tuple[Device, Device]
             ir_version=8,
         )
         graph = parse_graph(model, {"x": (5, 3, 4), "given": (3,)})
-        placement = Placement({"lengths": lengths_from, "lstm": 0, "again": 1})
+        placement = OperatorPlacement({"lengths": lengths_from, "lstm": 0, "again": 1})
         with closing(PartitionExecutor(graph, placement, devices)) as both:
             for i, x in enumerate(batches(4, (3,), 5, 4)):
                 feeds = {"x": x.transpose(1, 0, 2), "given": np.array([5, 1 + i, -2], np.int32)}
@@ -95,7 +95,7 @@ def test_backend_case(devices: tuple[Device, Device], case: Any, first: int, ste
         graph = parse_graph(model, {name: value.shape for name, value in feeds.items()})
         changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), steps))
         device = {x.name: (first + i) % 2 for i, x in enumerate(changed.operators)}
-        with closing(PartitionExecutor(changed, Placement(device), devices)) as both:
+        with closing(PartitionExecutor(changed, OperatorPlacement(device), devices)) as both:
             found = both.compute([feeds[name] for name in changed.inputs])
         for expected, actual in zip(outputs, found, strict=True):
             np.testing.assert_allclose(actual, expected, rtol=max(case.rtol, 1e-4), atol=max(case.atol, 1e-5))
@@ -160,4 +160,4 @@ def test_gpu_out_of_memory_raises_out_of_memory_error(
     small = gpu.model_copy(update={"memory_bytes": 2**20})
     graph = parse_graph(recurrent_models.stacked("LSTM", 256, 2, 8), {"x": (2, 8, 256)})
     with pytest.raises(OutOfMemoryError, match="memory"):
-        PartitionExecutor(graph, Placement({x.name: 0 for x in graph.operators}), (small, core))
+        PartitionExecutor(graph, OperatorPlacement({x.name: 0 for x in graph.operators}), (small, core))

@@ -13,14 +13,14 @@ from onnx import numpy_helper
 from onnx.backend.test.case import node as node_cases
 
 from ensemble_runtime.config import Partition
-from ensemble_runtime.models.partition.graph import Graph, Placement
+from ensemble_runtime.models.partition.graph import Graph, OperatorPlacement
 from ensemble_runtime.models.partition.planning import CostModel, PartitionPlan, choose_plan, measure_variants
 
 
-def spread(graph: Graph, seed: int) -> Placement:
+def spread(graph: Graph, seed: int) -> OperatorPlacement:
     """Place each operator on a random device."""
     rng = random.Random(seed)
-    return Placement({x.name: rng.randrange(2) for x in graph.operators})
+    return OperatorPlacement({x.name: rng.randrange(2) for x in graph.operators})
 
 
 def batches(count: int, rows: tuple[int, ...], *shape: int) -> Iterator[np.ndarray]:

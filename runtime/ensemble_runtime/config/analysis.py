@@ -181,7 +181,7 @@ def pool(parts: Iterable[AnalysisSums]) -> AnalysisSums:
     return pooled
 
 
-class Outcome(StrEnum):
+class AnalysisState(StrEnum):
     """The result of an analysis so far."""
 
     PASSED = "Passed"
@@ -192,7 +192,7 @@ class Outcome(StrEnum):
 class Verdict(Schema):
     """The result of an analysis, with its figures."""
 
-    outcome: Outcome
+    outcome: AnalysisState
     reason: str = Field(description="One word in CamelCase, e.g. LowAgreement.")
     message: str = Field(description="The cause and the figures.")
     rows: int = Field(description="Rows that were compared.")
@@ -214,8 +214,8 @@ def judge(analysis: Analysis, sums: AnalysisSums, elapsed_seconds: float = 0.0) 
     slowdown = math.exp(min(sums.log_slowdown / timings.total, 50)) if timings.total else None
     differences = _select_differences(analysis, sums)
     outcome, reason, cause = _decide(analysis, sums, differences)
-    if outcome is Outcome.UNDECIDED and elapsed_seconds >= analysis.timeout_seconds:
-        outcome, reason = Outcome.FAILED, "AnalysisTimeout"
+    if outcome is AnalysisState.UNDECIDED and elapsed_seconds >= analysis.timeout_seconds:
+        outcome, reason = AnalysisState.FAILED, "AnalysisTimeout"
         cause = f"undecided after {analysis.timeout_seconds} s: {cause}"
     if differences:
         cause += _summarize_differences(sums, differences, reason)
@@ -238,7 +238,7 @@ def judge(analysis: Analysis, sums: AnalysisSums, elapsed_seconds: float = 0.0) 
 
 
 class _Finding(NamedTuple):
-    outcome: Outcome
+    outcome: AnalysisState
     reason: str
     cause: str
 
@@ -263,7 +263,7 @@ def _count_compared_rows(analysis: Analysis, sums: AnalysisSums) -> int:
 def _decide(analysis: Analysis, sums: AnalysisSums, differences: list[Difference]) -> _Finding:
     if sums.failed_rows:
         cause = f"the candidate failed or returned NaN for {sums.failed_rows:,} rows"
-        return _Finding(Outcome.FAILED, "CandidateError", cause)
+        return _Finding(AnalysisState.FAILED, "CandidateError", cause)
     findings = []
     compared_rows = _count_compared_rows(analysis, sums)
     has_rows = compared_rows >= analysis.min_rows
@@ -271,7 +271,7 @@ def _decide(analysis: Analysis, sums: AnalysisSums, differences: list[Difference
         cause = f"{compared_rows:,} of {analysis.min_rows:,} rows compared"
         if not compared_rows and sums.scale_rows:
             cause += f", after {sums.scale_rows:,} that set the scale of the values"
-        findings.append(_Finding(Outcome.UNDECIDED, "TooFewRows", cause))
+        findings.append(_Finding(AnalysisState.UNDECIDED, "TooFewRows", cause))
     # The default check never ends early, because the first rows may all be alike.
     counts_rows = analysis.has_limits or (has_rows and not differences)
     if counts_rows:
@@ -281,8 +281,8 @@ def _decide(analysis: Analysis, sums: AnalysisSums, differences: list[Difference
     if counts_rows or analysis.min_member_agreement is not None:
         findings += _check_member_agreement(analysis, sums)
     findings += _check_slowdown(analysis, sums.timings)
-    failures = [finding for finding in findings if finding.outcome is Outcome.FAILED]
-    return next(iter(failures + findings), _Finding(Outcome.PASSED, "ChecksPassed", "all checks passed"))
+    failures = [finding for finding in findings if finding.outcome is AnalysisState.FAILED]
+    return next(iter(failures + findings), _Finding(AnalysisState.PASSED, "ChecksPassed", "all checks passed"))
 
 
 def _check_differences(analysis: Analysis, sums: AnalysisSums, differences: list[Difference]) -> Iterator[_Finding]:
@@ -296,7 +296,9 @@ def _check_differences(analysis: Analysis, sums: AnalysisSums, differences: list
     if failed:
         yield _describe_failure(failed)
     elif excessive and not is_final:
-        yield _Finding(Outcome.UNDECIDED, "Inconclusive", f"more rows are needed, because {excessive[0].describe()}")
+        yield _Finding(
+            AnalysisState.UNDECIDED, "Inconclusive", f"more rows are needed, because {excessive[0].describe()}"
+        )
 
 
 def _has_enough_rows(difference: Difference, records: int) -> bool:
@@ -311,7 +313,7 @@ def _describe_failure(failed: list[Difference]) -> _Finding:
     results = [difference.describe() for difference in failed if not difference.member]
     members = [difference.describe() for difference in failed if difference.member]
     cause = ", ".join(results[:_NAMED_KEYS] + members[:_NAMED_KEYS])
-    return _Finding(Outcome.FAILED, "LowAgreement" if results else "LowMemberAgreement", f"{cause}, {_SCALE}")
+    return _Finding(AnalysisState.FAILED, "LowAgreement" if results else "LowMemberAgreement", f"{cause}, {_SCALE}")
 
 
 def _check_agreement(analysis: Analysis, sums: AnalysisSums) -> Iterator[_Finding]:
@@ -321,9 +323,11 @@ def _check_agreement(analysis: Analysis, sums: AnalysisSums) -> Iterator[_Findin
     for key, rows in Counter(sums.disagreeing_rows).most_common(_NAMED_KEYS):
         keys += f", '{key}' differs on {rows:,} rows"
     if upper < limit:
-        yield _Finding(Outcome.FAILED, "LowAgreement", f"the agreement is below minAgreement {limit:g}{keys}")
+        yield _Finding(AnalysisState.FAILED, "LowAgreement", f"the agreement is below minAgreement {limit:g}{keys}")
     elif lower < limit:
-        yield _Finding(Outcome.UNDECIDED, "Inconclusive", f"more rows are needed to check minAgreement {limit:g}{keys}")
+        yield _Finding(
+            AnalysisState.UNDECIDED, "Inconclusive", f"more rows are needed to check minAgreement {limit:g}{keys}"
+        )
 
 
 def _check_member_agreement(analysis: Analysis, sums: AnalysisSums) -> Iterator[_Finding]:
@@ -332,7 +336,7 @@ def _check_member_agreement(analysis: Analysis, sums: AnalysisSums) -> Iterator[
         if share.find_bounds(analysis.confidence)[1] < limit:
             cause = f"member '{name}' agrees with its previous model on {share.passed:,} of {share.total:,} rows"
             cause += f", which is below minMemberAgreement {limit:g}"
-            yield _Finding(Outcome.FAILED, "LowMemberAgreement", cause)
+            yield _Finding(AnalysisState.FAILED, "LowMemberAgreement", cause)
 
 
 def _check_slowdown(analysis: Analysis, timings: Share) -> Iterator[_Finding]:
@@ -342,9 +346,9 @@ def _check_slowdown(analysis: Analysis, timings: Share) -> Iterator[_Finding]:
     lower, upper = timings.find_bounds(analysis.confidence)
     limit = f"maxSlowdown {analysis.max_slowdown}"
     if upper < 0.5 and timings.total >= _MIN_TIMINGS:
-        yield _Finding(Outcome.FAILED, "TooSlow", f"the slowdown is above {limit}")
+        yield _Finding(AnalysisState.FAILED, "TooSlow", f"the slowdown is above {limit}")
     elif lower <= 0.5:
-        yield _Finding(Outcome.UNDECIDED, "Inconclusive", f"more rows are needed to check {limit}")
+        yield _Finding(AnalysisState.UNDECIDED, "Inconclusive", f"more rows are needed to check {limit}")
 
 
 def _summarize_differences(sums: AnalysisSums, differences: list[Difference], reason: str) -> str:

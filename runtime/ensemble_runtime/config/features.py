@@ -27,14 +27,14 @@ _Finder = Callable[[Transformable], Iterator[_Path]]
 
 
 @dataclass(frozen=True)
-class Feature:
+class EnsembleFeature:
     """Something that an ensemble uses: a setting, or a property of its rule, a member or a tensor."""
 
     title: str
     """A noun phrase for messages and the reference page."""
     find_fields: _Finder
     """Yields the path of each field with which an ensemble uses the feature."""
-    implies: tuple[Feature, ...] = ()
+    implies: tuple[EnsembleFeature, ...] = ()
     """The more general features that this one is a case of, and whose exclusions it shares."""
 
 
@@ -42,9 +42,9 @@ class Feature:
 class Exclusion:
     """Two features that an ensemble cannot use together. Two settings of members conflict only on the same member."""
 
-    feature: Feature
+    feature: EnsembleFeature
     """The feature at whose field the error is reported."""
-    other: Feature
+    other: EnsembleFeature
     reason: str
     remedy: str = "remove one of them"
 
@@ -119,56 +119,56 @@ def _find_unbounded_rule(ensemble: Transformable) -> Iterator[_Path]:
 
 # -- the properties of rules, members and tensors that some feature excludes -------------------------------------------
 
-PER_ROW_RULE = Feature("a per-row rule such as Stacking", partial(_find_rules, lambda traits: traits.per_row))
-ALL_MEMBERS_RULE = Feature(
+PER_ROW_RULE = EnsembleFeature("a per-row rule such as Stacking", partial(_find_rules, lambda traits: traits.per_row))
+ALL_MEMBERS_RULE = EnsembleFeature(
     "a rule such as Stacking or Concatenate", partial(_find_rules, lambda traits: traits.needs_all_members)
 )
-TRANSFORM_RULE = Feature("the rule Transform", partial(_find_rules, lambda traits: not traits.combines))
-UNBOUNDED_RULE = Feature("a rule such as Median or Stacking", _find_unbounded_rule)
-UNSPLITTABLE_FORMAT = Feature(
+TRANSFORM_RULE = EnsembleFeature("the rule Transform", partial(_find_rules, lambda traits: not traits.combines))
+UNBOUNDED_RULE = EnsembleFeature("a rule such as Median or Stacking", _find_unbounded_rule)
+UNSPLITTABLE_FORMAT = EnsembleFeature(
     "formats other than ONNX",
     _match_members("model", lambda member: not format_info(member.model.format).supports_partitioning),
 )
-PREPARE = Feature("`prepare`", _match_members("prepare", lambda member: member.prepare))
-MEMBER_COLUMNS = Feature("a member's `columns`", _match_members("columns", lambda member: member.columns))
-MEMBER_RETURNS = Feature("a member's `returns`", _match_members("returns", lambda member: member.returns))
-MEMBER_CLASSES = Feature("a member's `classes`", _match_members("classes", lambda member: member.classes))
-INT8 = Feature("INT8", _match_members("precision", lambda member: member.precision is Precision.INT8))
-FP32_STRICT = Feature(
+PREPARE = EnsembleFeature("`prepare`", _match_members("prepare", lambda member: member.prepare))
+MEMBER_COLUMNS = EnsembleFeature("a member's `columns`", _match_members("columns", lambda member: member.columns))
+MEMBER_RETURNS = EnsembleFeature("a member's `returns`", _match_members("returns", lambda member: member.returns))
+MEMBER_CLASSES = EnsembleFeature("a member's `classes`", _match_members("classes", lambda member: member.classes))
+INT8 = EnsembleFeature("INT8", _match_members("precision", lambda member: member.precision is Precision.INT8))
+FP32_STRICT = EnsembleFeature(
     "FP32Strict", _match_members("precision", lambda member: member.precision is Precision.FP32_STRICT)
 )
-TEXT = Feature("text tensors", _match_tensors(("inputs", "outputs"), "datatype", lambda spec: spec.text))
-VARIABLE_INPUTS = Feature(
+TEXT = EnsembleFeature("text tensors", _match_tensors(("inputs", "outputs"), "datatype", lambda spec: spec.text))
+VARIABLE_INPUTS = EnsembleFeature(
     "variable input dimensions", _match_tensors(("inputs",), "shape", lambda spec: not spec.fixed)
 )
-COMPUTED_OUTPUTS = Feature(
+COMPUTED_OUTPUTS = EnsembleFeature(
     "Detection, Label or Uncertainty outputs",
     _match_tensors(("outputs",), "kind", lambda spec: spec.kind is OutputKind.DETECTION or spec.is_derived),
 )
-SIDE_EFFECTS = Feature("functions with side effects", _match_option("sideEffects", has_side_effects))
-WEB_APP = Feature("a web app", _match_option("app", find_app_options))
-LATER_TRANSFORMS = Feature(
+SIDE_EFFECTS = EnsembleFeature("functions with side effects", _match_option("sideEffects", has_side_effects))
+WEB_APP = EnsembleFeature("a web app", _match_option("app", find_app_options))
+LATER_TRANSFORMS = EnsembleFeature(
     "further transforms", _match_field(("transforms", 1), lambda spec: len(spec.transforms or ()) > 1)
 )
-GRPC = Feature("gRPC", _match_field(("serving", "grpcPort"), lambda spec: spec.serving.grpc_port))
+GRPC = EnsembleFeature("gRPC", _match_field(("serving", "grpcPort"), lambda spec: spec.serving.grpc_port))
 
 # -- the features that a user turns on ---------------------------------------------------------------------------------
 
-LEVELS = Feature("stack levels", _match_tensors(("inputs",), "stack", lambda spec: spec.stack))
-SHADOWS = Feature("shadows", _match_members("shadow", lambda member: member.shadow))
-CASCADE = Feature("a cascade", _match_field(("combination", "cascade"), lambda spec: spec.combination.cascade))
-QUORUM = Feature("a quorum", _match_field(("serving", "quorum"), lambda spec: spec.serving.quorum))
-TRANSFORMS = Feature("transforms", _match_field(("transforms",), lambda spec: spec.transforms))
-PREDICTION_LOG = Feature(
+LEVELS = EnsembleFeature("stack levels", _match_tensors(("inputs",), "stack", lambda spec: spec.stack))
+SHADOWS = EnsembleFeature("shadows", _match_members("shadow", lambda member: member.shadow))
+CASCADE = EnsembleFeature("a cascade", _match_field(("combination", "cascade"), lambda spec: spec.combination.cascade))
+QUORUM = EnsembleFeature("a quorum", _match_field(("serving", "quorum"), lambda spec: spec.serving.quorum))
+TRANSFORMS = EnsembleFeature("transforms", _match_field(("transforms",), lambda spec: spec.transforms))
+PREDICTION_LOG = EnsembleFeature(
     "the prediction log", _match_field(("serving", "predictionLog"), lambda spec: spec.serving.prediction_log)
 )
-STACKING_RULE = Feature(
+STACKING_RULE = EnsembleFeature(
     "the rule Stacking",
     partial(_find_rules, lambda traits: traits.needs_model),
     implies=(PER_ROW_RULE, ALL_MEMBERS_RULE, UNBOUNDED_RULE),
 )
-PARTITION = Feature("`partition`", _match_members("partition", lambda member: member.partition))
-OPTIMIZE = Feature("`ensemblectl optimize`", lambda _: iter(()))
+PARTITION = EnsembleFeature("`partition`", _match_members("partition", lambda member: member.partition))
+OPTIMIZE = EnsembleFeature("`ensemblectl optimize`", lambda _: iter(()))
 """A command, which no field turns on. It calls `explain_exclusion`."""
 
 FEATURES = (LEVELS, SHADOWS, CASCADE, QUORUM, TRANSFORMS, PREDICTION_LOG, STACKING_RULE, PARTITION, OPTIMIZE)
@@ -223,7 +223,7 @@ def _can_conflict(field: _Path, other: _Path) -> bool:
     return not are_member_fields or field[1] == other[1]
 
 
-def explain_exclusion(ensemble: Transformable, feature: Feature) -> str | None:
+def explain_exclusion(ensemble: Transformable, feature: EnsembleFeature) -> str | None:
     """Return why a command cannot apply a feature to an ensemble, or None if the table allows it."""
     for exclusion in EXCLUSIONS:
         if exclusion.feature is not feature:
@@ -234,7 +234,7 @@ def explain_exclusion(ensemble: Transformable, feature: Feature) -> str | None:
     return None
 
 
-def find_exclusion(first: Feature, second: Feature) -> Exclusion | None:
+def find_exclusion(first: EnsembleFeature, second: EnsembleFeature) -> Exclusion | None:
     """Return the exclusion between two features, in either order, or None if they work together."""
     pairs = [set(pair) for pair in product((first, *first.implies), (second, *second.implies))]
     return next((exclusion for exclusion in EXCLUSIONS if {exclusion.feature, exclusion.other} in pairs), None)

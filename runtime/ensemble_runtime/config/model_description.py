@@ -173,7 +173,7 @@ class SampleOutput(TensorSignature):
     operator: LastOperator | None = None
 
 
-class Sample(Schema):
+class TrialRun(Schema):
     """The result of running a model on synthetic inputs."""
 
     inputs: tuple[tuple[int, ...], ...] = Field(description="The accepted input shapes, as in a signature.")
@@ -238,7 +238,7 @@ class DescribedModel(Schema):
     sha256: str | None = None
     architecture: str | None = Field(None, description="A hash shared by models that differ only in weights.")
     signature: Signature | None = None
-    sample: Sample | None = None
+    sample: TrialRun | None = None
     images: ImagePreprocessing | None = Field(None, description="From the metadata next to the file.")
     images_error: str | None = Field(None, description="The setting in that metadata that cannot be reproduced.")
     ultralytics: UltralyticsExport | None = None

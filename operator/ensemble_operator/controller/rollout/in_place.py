@@ -51,8 +51,7 @@ from ensemble_operator.manifests.revision import (
 )
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
-from ensemble_runtime.config.analysis import Analysis, judge, pool
-from ensemble_runtime.config.analysis import Outcome as AnalysisOutcome
+from ensemble_runtime.config.analysis import Analysis, AnalysisState, judge, pool
 from ensemble_runtime.config.updates import InPlaceChange, Update, UpdatePhase, UpdateState, Version, check_in_place
 from ensemble_runtime.errors import EnsembleError
 
@@ -320,10 +319,10 @@ class _UpdateBuilder:
         elapsed = self.now - state.since if self.ready.keys() <= self.reports.keys() else 0.0
         verdict = judge(analysis, pool(one.analysis for one in loaded if one.analysis is not None), elapsed)
         judged = state.update(verdict=verdict)
-        if verdict.outcome is AnalysisOutcome.FAILED:
+        if verdict.outcome is AnalysisState.FAILED:
             advice = f"to serve it nevertheless, run `ensemblectl promote {self.record.name}`"
             return self._store(step, judged, failure=f"the analysis failed: {verdict.message}; {advice}")
-        if verdict.outcome is AnalysisOutcome.PASSED and is_loaded:
+        if verdict.outcome is AnalysisState.PASSED and is_loaded:
             return self._promote(step, judged)
         return replace(self._store(step, state), state=judged, due=analysis.timeout_seconds - elapsed)
 

@@ -19,8 +19,8 @@ from ensemble_runtime.config.base import Datatype
 from ensemble_runtime.config.model_description import (
     DeclaredTask,
     ImagePreprocessing,
-    Sample,
     Signature,
+    TrialRun,
     UltralyticsExport,
 )
 from ensemble_runtime.config.outputs import UNSUPPORTED_TASKS
@@ -166,13 +166,13 @@ def list_class_names(labels: object) -> tuple[str, ...]:
     return tuple(unique) if fit else ()
 
 
-def with_audio_length(sample: Sample, signature: Signature, rate: int | None) -> Sample:
+def with_audio_length(sample: TrialRun, signature: Signature, rate: int | None) -> TrialRun:
     """Set the default input length of a model that takes variable-length raw audio."""
     samples = [x.shape for x in signature.inputs] == [(-1, -1)] and signature.inputs[0].datatype is Datatype.FP32
     return sample.model_copy(update={"samples": _AUDIO_SECONDS * rate}) if samples and rate else sample
 
 
-def with_classes(sample: Sample, classes: tuple[str, ...]) -> Sample:
+def with_classes(sample: TrialRun, classes: tuple[str, ...]) -> TrialRun:
     """Attach class names to the only score output that fits them, unless the file already names its classes."""
     fits = []
     for index, output in enumerate(sample.outputs):

@@ -25,10 +25,10 @@ from ensemble_runtime.config.model_description import (
     DescriptionRequest,
     ModelEvidence,
     ResolvedModel,
-    Sample,
     SampleOutput,
     Signature,
     TensorSignature,
+    TrialRun,
 )
 from ensemble_runtime.data.storage.cache import fetch
 from ensemble_runtime.data.tables.synthetic import synthetic_texts
@@ -149,7 +149,7 @@ def _name_features(signature: Signature) -> dict[str, str]:
     return {"feature_names": json.dumps(names, ensure_ascii=False)} if names else {}
 
 
-def _run_model(path: Path, signature: Signature, request: DescriptionRequest) -> tuple[Signature, Sample]:
+def _run_model(path: Path, signature: Signature, request: DescriptionRequest) -> tuple[Signature, TrialRun]:
     """Run a model on synthetic inputs. The user's code gets the user's rows, of which some become its examples."""
     inspection = _make_inspection(request)
     table = request.table
@@ -216,7 +216,7 @@ def _read_evidence(path: Path, model_format: str, inspection: Inspection) -> Mod
         return ModelEvidence()
 
 
-def _with_operators(sample: Sample, evidence: ModelEvidence) -> Sample:
+def _with_operators(sample: TrialRun, evidence: ModelEvidence) -> TrialRun:
     if len(evidence.operators) != len(sample.outputs):
         return sample
     outputs = (x.model_copy(update={"operator": op}) for x, op in zip(sample.outputs, evidence.operators, strict=True))
@@ -287,7 +287,7 @@ def _infer_from_others(tensor: TensorSignature, index: int, count: int, others: 
     return tensor.model_copy(update={"shape": (-1, *(source.shape or ())[1:]), "datatype": source.datatype})
 
 
-def sample_model(path: Path, signature: Signature, inspection: Inspection, real_length: int) -> Sample:
+def sample_model(path: Path, signature: Signature, inspection: Inspection, real_length: int) -> TrialRun:
     """Run a model on synthetic inputs.
 
     Args:
@@ -324,7 +324,7 @@ def _with_variable_length(signature: Signature) -> tuple[TensorSignature, ...] |
     return tuple(x.model_copy(update={"shape": (-1, -1)}) for x in signature.inputs) if tokens else None
 
 
-def _probe(run: UncheckedModel, inputs: Sequence[TensorSignature], real_length: int = 0) -> Sample:
+def _probe(run: UncheckedModel, inputs: Sequence[TensorSignature], real_length: int = 0) -> TrialRun:
     shapes = [x.shape or () for x in inputs]
     variable = max(shape[1:].count(-1) for shape in shapes)
     if not variable:
@@ -358,7 +358,7 @@ def _list_lengths_above(real_length: int, variable_axes: int, default: int) -> l
 
 def _probe_lengths(
     run: UncheckedModel, inputs: Sequence[TensorSignature], tried: Sequence[int], shortest: int
-) -> Sample:
+) -> TrialRun:
     """Run a model on the longest of some lengths that it accepts, and on the next one, or else on `shortest`."""
     shapes = [x.shape or () for x in inputs]
     has_one_axis = max(shape[1:].count(-1) for shape in shapes) == 1
@@ -422,7 +422,7 @@ def _synthetic_input(tensor: TensorSignature, rows: int, length: int, random: np
 
 def _merge_runs(
     shapes: Sequence[tuple[int, ...]], runs: Sequence[tuple[int, list[tuple[str | None, Any]]]], longest: int | None
-) -> Sample:
+) -> TrialRun:
     """Merge two runs; dimensions that differ between them are variable."""
     (rows, one), (_, other) = runs
     fixed = next((shape[0] for shape in shapes if shape and shape[0] > 0), None)
@@ -437,7 +437,7 @@ def _merge_runs(
             continue
         sizes = (a if a == b else -1 for a, b in zip(found.shape[1:], second.shape[1:], strict=True))
         outputs.append(_describe_output(name, found, (fixed or -1, *sizes)))
-    return Sample(inputs=tuple(shapes), outputs=tuple(outputs), max_length=longest)
+    return TrialRun(inputs=tuple(shapes), outputs=tuple(outputs), max_length=longest)
 
 
 def _describe_unbatched(name: str | None, values: Array, rows: int) -> SampleOutput:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import TypeVar
 
-from ensemble_runtime.config.model_description import DescribedModel, Sample, SampleColumn, Signature, TensorSignature
+from ensemble_runtime.config.model_description import DescribedModel, SampleColumn, Signature, TensorSignature, TrialRun
 from ensemble_runtime.config.rules import DEFAULT_RULE
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemblectl.importing.init.tasks import TaskOptions
@@ -21,7 +21,7 @@ class InspectedModel(DescribedModel):
     """The description of a model file that can be a member: it has a signature and the result of a sample run."""
 
     signature: Signature
-    sample: Sample
+    sample: TrialRun
     name: str = ""
     """The member's name."""
 

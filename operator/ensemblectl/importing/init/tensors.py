@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.model_description import Sample, TensorSignature
+from ensemble_runtime.config.model_description import TensorSignature, TrialRun
 from ensemble_runtime.errors import ModelInvalidError
 from ensemblectl.importing.init.evidence import (
     InspectedModel,
@@ -117,7 +117,7 @@ def with_fields(tensor: EnsembleTensor, **fields: object) -> EnsembleTensor:
     return replace(tensor, fields={**tensor.fields, **{k: v for k, v in fields.items() if v is not None}})
 
 
-def _max_length(sample: Sample, is_input: bool) -> int | None:
+def _max_length(sample: TrialRun, is_input: bool) -> int | None:
     """Return the `maxLength` of a tensor. For audio models the output length is unknown until `up` measures it."""
     if sample.samples is None:
         return sample.max_length

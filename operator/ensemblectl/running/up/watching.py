@@ -16,7 +16,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, Memb
 from ensemble_operator.manifests.resources import get_cell_bytes
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
-from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, judge
+from ensemble_runtime.config.analysis import Analysis, AnalysisState, AnalysisSums, judge
 from ensemble_runtime.config.updates import (
     InPlaceChange,
     Update,
@@ -202,9 +202,9 @@ class ManifestWatcher:
                 change.ready_at = now
                 note(f"{name}: analyzing live requests; remove `rollout.analysis` to promote it now")
             verdict = judge(change.analysis, state.analysis or AnalysisSums(), now - change.ready_at)
-            if verdict.outcome is Outcome.FAILED:
+            if verdict.outcome is AnalysisState.FAILED:
                 self._reject(verdict.message)
-            elif verdict.outcome is Outcome.PASSED:
+            elif verdict.outcome is AnalysisState.PASSED:
                 change.analysis = None
                 self._write()
                 note(f"{name}: {verdict.message}")

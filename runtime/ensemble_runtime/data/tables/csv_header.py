@@ -25,7 +25,7 @@ _MAX_CELL_CHARACTERS = 2**24
 
 
 @dataclass(frozen=True)
-class Header:
+class CsvHeader:
     """The layout of a table."""
 
     delimiter: str
@@ -44,7 +44,7 @@ class _Row(NamedTuple):
     """The number of cells up to the last one that is not empty."""
 
 
-def find_header(lines: Sequence[str], source: str, warn: Warn, max_columns: int) -> Header:
+def find_header(lines: Sequence[str], source: str, warn: Warn, max_columns: int) -> CsvHeader:
     """Return the layout of the table that begins with these lines. `warn` receives each title that is skipped.
 
     Raises:
@@ -72,7 +72,7 @@ def find_header(lines: Sequence[str], source: str, warn: Warn, max_columns: int)
     names = _name_columns(header, width, source)
     is_pandas_index = not header.cells[0] and all(row.cells[0] == str(i) for i, row in enumerate(rows[1:]))
     is_padded = f"{delimiter} " in lines[header.last_line - 1]
-    return Header(delimiter, [None, *names[1:]] if is_pandas_index else names, header.last_line, is_padded)
+    return CsvHeader(delimiter, [None, *names[1:]] if is_pandas_index else names, header.last_line, is_padded)
 
 
 def _split_lines(lines: Sequence[str], delimiter: str, source: str) -> list[_Row]:

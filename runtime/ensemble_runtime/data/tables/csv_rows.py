@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.data.tables.arrow_arrays import cast_to_numpy, import_arrow, take_positions
-from ensemble_runtime.data.tables.csv_header import Header
+from ensemble_runtime.data.tables.csv_header import CsvHeader
 from ensemble_runtime.data.tables.parsing import Warn
 from ensemble_runtime.errors import DataError
 
@@ -74,7 +74,7 @@ class RowSplitter:
     write such lines below a table. So they are rows only if another row follows them.
     """
 
-    def __init__(self, header: Header, source: str, warn: Warn) -> None:
+    def __init__(self, header: CsvHeader, source: str, warn: Warn) -> None:
         self._delimiter = header.delimiter
         self._width = len(header.names)
         self._source = source

@@ -19,7 +19,7 @@ _MAGIC = b"ensembles autogluon 1\n"
 _MAX_HEADER_BYTES = 2**16
 
 
-class Header(Schema):
+class FoldHeader(Schema):
     """A file's metadata, which can be read without unpickling it."""
 
     autogluon: str | None = None
@@ -32,7 +32,7 @@ class Header(Schema):
     is_classifier: bool = False
 
 
-def write_file(path: Path, header: Header, content: dict[str, Any]) -> None:
+def write_file(path: Path, header: FoldHeader, content: dict[str, Any]) -> None:
     """Write a file."""
     with path.open("wb") as file:
         file.write(_MAGIC)
@@ -46,7 +46,7 @@ def has_magic(path: Path) -> bool:
         return file.read(len(_MAGIC)) == _MAGIC
 
 
-def read_header(path: Path) -> Header:
+def read_header(path: Path) -> FoldHeader:
     """Read a file's header, which runs no code.
 
     Raises:
@@ -59,7 +59,7 @@ def read_header(path: Path) -> Header:
     if magic != _MAGIC:
         raise error
     try:
-        return Header.model_validate_json(line)
+        return FoldHeader.model_validate_json(line)
     except ValidationError:
         raise error from None
 

@@ -281,7 +281,7 @@ class Graph:
 
 
 @dataclass(frozen=True)
-class Placement:
+class OperatorPlacement:
     """The device and execution order of each operator."""
 
     device: Mapping[str, int]

@@ -32,7 +32,7 @@ from ensemble_runtime.models.devices.binding import DeviceThread, measure_concur
 from ensemble_runtime.models.devices.cuda import DeviceBuffer, MemoryCopy
 from ensemble_runtime.models.partition.execute.executor import SecondProcessClient, bind_cpu_run
 from ensemble_runtime.models.partition.execute.gpu_runs import GpuResources, bind_gpu_runs, time_gpu_runs
-from ensemble_runtime.models.partition.execute.program import Program, Run, build_program
+from ensemble_runtime.models.partition.execute.program import OperatorRun, Program, build_program
 from ensemble_runtime.models.partition.execute.second_process import CACHE_LINE, RemoteRun, flag_view
 from ensemble_runtime.models.partition.execute.sessions import (
     Subgraph,
@@ -42,7 +42,7 @@ from ensemble_runtime.models.partition.execute.sessions import (
     open_session,
 )
 from ensemble_runtime.models.partition.execute.shared_tensors import HostMemory, SharedMemory, pin_pages
-from ensemble_runtime.models.partition.graph import Graph, Placement, sample_inputs, shape_only_operators
+from ensemble_runtime.models.partition.graph import Graph, OperatorPlacement, sample_inputs, shape_only_operators
 from ensemble_runtime.models.partition.schedule import Link, Seconds, duplicated_weights, workspace_bytes
 
 logger = logging.getLogger(__name__)
@@ -88,7 +88,7 @@ def measure_operators(graph: Graph, devices: Sequence[Device], budget: float = m
 
 
 def measure_placement(
-    graph: Graph, placement: Placement, devices: tuple[Device, Device], shares: Seconds
+    graph: Graph, placement: OperatorPlacement, devices: tuple[Device, Device], shares: Seconds
 ) -> tuple[Seconds, Seconds]:
     """Measure each of two CPU devices on its own operators, concurrently and without synchronization.
 
@@ -183,7 +183,12 @@ def _time_operator_group(graph: Graph, names: Sequence[str], own: Mapping[str, A
 
 
 def _apportion_seconds(
-    graph: Graph, placement: Placement, device: int, runs: Sequence[Run], seconds: Sequence[float], shares: Seconds
+    graph: Graph,
+    placement: OperatorPlacement,
+    device: int,
+    runs: Sequence[OperatorRun],
+    seconds: Sequence[float],
+    shares: Seconds,
 ) -> Seconds:
     """Divide each run's time among its operators. Operators in no run take no time."""
     found = {x.name: 0.0 for x in graph.operators if placement.device[x.name] == device}
@@ -203,7 +208,7 @@ class _GraphBenchmark:
     """Times a graph on one device, both as it would be served and operator by operator."""
 
     def __init__(self, graph: Graph, device: Device) -> None:
-        served = build_program(graph, Placement({operator.name: 0 for operator in graph.operators}))
+        served = build_program(graph, OperatorPlacement({operator.name: 0 for operator in graph.operators}))
         working = [x.name for x in graph.operators if x.name not in served.prelude]
         per_operator = Program(tuple(_single_operator_run(graph, name) for name in working), (), {})
         known = _constant_tensors(graph, served.prelude)
@@ -296,10 +301,10 @@ def _time_steps(steps: Sequence[Callable[[], None]]) -> list[float]:
     return found
 
 
-def _single_operator_run(graph: Graph, name: str) -> Run:
+def _single_operator_run(graph: Graph, name: str) -> OperatorRun:
     operator = graph.by_name[name]
     outputs = tuple(y for y in operator.outputs if y in graph.readers or y in graph.outputs)
-    return Run(0, (name,), operator.inputs, outputs or operator.outputs[:1])
+    return OperatorRun(0, (name,), operator.inputs, outputs or operator.outputs[:1])
 
 
 def _constant_tensors(graph: Graph, prelude: Sequence[str]) -> dict[str, Array]:

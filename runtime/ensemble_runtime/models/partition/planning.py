@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 
 from ensemble_runtime.config import Device, DeviceKind, Partition, PartitionObjective
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.models.partition.graph import Graph, Placement, check_static_shapes
+from ensemble_runtime.models.partition.graph import Graph, OperatorPlacement, check_static_shapes
 from ensemble_runtime.models.partition.measure import measure_links, measure_operators, measure_placement
 from ensemble_runtime.models.partition.rewrite import (
     alternate_layers,
@@ -85,11 +85,11 @@ class GraphVariant:
     shares: Seconds
     """Each operator's initial measurement, used to apportion the time of a call."""
 
-    def placement(self, schedule: Schedule) -> Placement:
+    def placement(self, schedule: Schedule) -> OperatorPlacement:
         """Convert a schedule of task groups to a placement of operators."""
         names = [operator.name for operator in self.graph.operators]
         order = [(names[i], schedule.device[task]) for task in schedule.sequence for i in self.groups[task]]
-        return Placement(dict(order), tuple(name for name, _ in order))
+        return OperatorPlacement(dict(order), tuple(name for name, _ in order))
 
 
 @dataclass(frozen=True)
@@ -100,7 +100,7 @@ class Candidate:
     schedule: Schedule
 
     @property
-    def placement(self) -> Placement:
+    def placement(self) -> OperatorPlacement:
         """The executor's placement for the variant's graph."""
         return self.variant.placement(self.schedule)
 

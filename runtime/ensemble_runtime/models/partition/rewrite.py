@@ -17,7 +17,7 @@ from onnx import helper, numpy_helper
 
 from ensemble_runtime.models.backends.base import Array
 from ensemble_runtime.models.backends.onnx.graph import get_attribute, node_inputs
-from ensemble_runtime.models.partition.graph import Graph, Placement, parse_graph
+from ensemble_runtime.models.partition.graph import Graph, OperatorPlacement, parse_graph
 
 
 @dataclass(frozen=True)
@@ -678,7 +678,7 @@ def _concat_directions(
         rewriter.add("Transpose", [joined], [name], f"{name}/turn", perm=permutation)
 
 
-def alternate_layers(graph: Graph) -> Placement:
+def alternate_layers(graph: Graph) -> OperatorPlacement:
     """Place recurrent layers on alternating devices, and other operators with their first predecessor.
 
     Chunks that share recurrent weights stay on one device. Directions and branches count as separate layers.
@@ -690,4 +690,4 @@ def alternate_layers(graph: Graph) -> Placement:
             device[operator.name] = layers.setdefault(tuple(graph.nodes[operator.name].input[2:3]), len(layers)) % 2
         else:
             device[operator.name] = next((device[x] for x in graph.predecessors[operator.name]), 0)
-    return Placement(device)
+    return OperatorPlacement(device)

@@ -22,7 +22,7 @@ Assignment = tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Task:
+class OperatorGroup:
     """An operator, or several that are scheduled as one."""
 
     name: str
@@ -62,7 +62,7 @@ class Link:
 class SchedulingProblem:
     """Tasks in topological order, with their tensors, weights and links."""
 
-    tasks: tuple[Task, ...]
+    tasks: tuple[OperatorGroup, ...]
     flows: tuple[Flow, ...]
     weights: Mapping[str, int] = field(default_factory=dict)
     """Size in bytes of each weight."""
@@ -311,7 +311,7 @@ def build_problem(
     """Build a graph's scheduling problem with one task per operator. `on_gpu` means a real GPU is the scarce device."""
     index = {operator.name: i for i, operator in enumerate(graph.operators)}
     tasks = tuple(
-        Task(
+        OperatorGroup(
             name=operator.name,
             seconds=(seconds[0].get(operator.name), seconds[1].get(operator.name)),
             weights=operator.weights,
@@ -575,12 +575,12 @@ def merge_groups(instance: SchedulingProblem, groups: Groups) -> SchedulingProbl
     return replace(instance, tasks=tasks, flows=tuple(flows))
 
 
-def _merge_tasks(tasks: Sequence[Task]) -> Task:
+def _merge_tasks(tasks: Sequence[OperatorGroup]) -> OperatorGroup:
     def total(device: int) -> float | None:
         seconds = [task.seconds[device] for task in tasks]
         return None if None in seconds else sum(s for s in seconds if s is not None)
 
-    return Task(
+    return OperatorGroup(
         name=max(tasks, key=_max_seconds).name,
         seconds=(total(0), total(1)),
         weights=tuple(dict.fromkeys(name for task in tasks for name in task.weights)),
@@ -588,7 +588,7 @@ def _merge_tasks(tasks: Sequence[Task]) -> Task:
     )
 
 
-def _max_seconds(task: Task) -> float:
+def _max_seconds(task: OperatorGroup) -> float:
     return max(s for s in task.seconds if s is not None)
 
 

@@ -34,7 +34,7 @@ from ensemble_runtime.models.backends.onnx.model import OnnxModel
 from ensemble_runtime.models.backends.onnx.provider import create_session, session_options
 from ensemble_runtime.models.devices.binding import DeviceThread
 from ensemble_runtime.models.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.models.partition.graph import Graph, Placement
+from ensemble_runtime.models.partition.graph import Graph, OperatorPlacement
 from ensemble_runtime.models.partition.measure import random_inputs
 
 _convert_errors = partial(classify_errors, "cannot be computed", EnsembleError)
@@ -49,7 +49,7 @@ class Proposal:
     """A proposed partition of a model over two devices."""
 
     graph: Graph
-    placement: Placement
+    placement: OperatorPlacement
     steps: int | None
     """Time steps per chunk; 0 if split by direction only; None if not split."""
     exceeds_budget: bool = False
@@ -71,7 +71,7 @@ def time_models(models: Sequence[Model], inputs: Sequence[Array]) -> list[float]
         return _median_seconds([partial(model.predict, inputs) for model in models])
 
 
-def time_partitioned(graph: Graph, placement: Placement, devices: tuple[Device, Device]) -> float:
+def time_partitioned(graph: Graph, placement: OperatorPlacement, devices: tuple[Device, Device]) -> float:
     """Return the seconds per batch of a placed graph, executed as in serving and timed as in `time_models`.
 
     Raises:

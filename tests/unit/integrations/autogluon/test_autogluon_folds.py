@@ -12,7 +12,7 @@ from sklearn.preprocessing import QuantileTransformer
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.autogluon.backend import load_fold
 from ensemble_runtime.integrations.autogluon.encoders import NumericColumns
-from ensemble_runtime.integrations.autogluon.files import Header, read_content, write_file
+from ensemble_runtime.integrations.autogluon.files import FoldHeader, read_content, write_file
 from ensemble_runtime.integrations.autogluon.loading import get_python_version
 
 
@@ -27,13 +27,13 @@ class Trap:
 @pytest.mark.parametrize(
     ("header", "allow_pickle", "remedy"),
     [
-        (Header(autogluon="1.6.3", python=get_python_version()), False, "allowPickle"),
-        (Header(autogluon="1.2.0", python=get_python_version()), True, "autogluon.tabular==1.2.0"),
-        (Header(autogluon="1.6.3", python="3.9"), True, "use Python 3.9"),
+        (FoldHeader(autogluon="1.6.3", python=get_python_version()), False, "allowPickle"),
+        (FoldHeader(autogluon="1.2.0", python=get_python_version()), True, "autogluon.tabular==1.2.0"),
+        (FoldHeader(autogluon="1.6.3", python="3.9"), True, "use Python 3.9"),
     ],
 )
 def test_file_is_not_unpickled_without_the_opt_in_and_its_versions(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, header: Header, allow_pickle: bool, remedy: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, header: FoldHeader, allow_pickle: bool, remedy: str
 ) -> None:
     monkeypatch.setattr(metadata, "version", lambda _: "1.6.3")
     write_file(tmp_path / "fold", header, {"model": Trap(tmp_path / "unpickled")})
@@ -43,7 +43,7 @@ def test_file_is_not_unpickled_without_the_opt_in_and_its_versions(
 
 
 def test_other_files_are_not_taken_for_folds(tmp_path: Path) -> None:
-    write_file(tmp_path / "generator", Header(), {})
+    write_file(tmp_path / "generator", FoldHeader(), {})
     with pytest.raises(ModelInvalidError, match="feature generator"):
         load_fold(tmp_path / "generator", 1, allow_pickle=True)
     (tmp_path / "model.pkl").write_bytes(b"\x80\x05N.")

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ensemble_runtime.config import Datatype, ModelFormat
-from ensemble_runtime.config.model_description import Sample, Signature, TensorSignature
+from ensemble_runtime.config.model_description import Signature, TensorSignature, TrialRun
 from ensemblectl.importing.describe.metadata import ModelMetadata, read_metadata, with_audio_length
 from ensemblectl.importing.describe.sibling_files import SiblingFiles
 
@@ -83,7 +83,7 @@ def test_classes_are_read_from_config_json(tmp_path: Path, config: Any, classes:
 def test_audio_length_follows_sampling_rate() -> None:
     samples = TensorSignature(name="x", datatype=Datatype.FP32, shape=(-1, -1))
     tokens = samples.model_copy(update={"datatype": Datatype.INT64})
-    seen = Sample(inputs=((-1, -1),), outputs=(), max_length=1024)
+    seen = TrialRun(inputs=((-1, -1),), outputs=(), max_length=1024)
     longest = [
         with_audio_length(seen, Signature(format=ModelFormat.ONNX, inputs=(tensor,)), 16_000).samples
         for tensor in (samples, tokens)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Outcome, Share, judge, pool
+from ensemble_runtime.config.analysis import Analysis, AnalysisState, AnalysisSums, Share, judge, pool
 from ensemble_runtime.config.differences import Difference, Measure
 
 RUNS = 4000
@@ -43,7 +43,9 @@ def test_bounds_hold_at_all_looks_at_once(truth: float) -> None:
 
 def test_polling_rarely_passes_a_candidate_below_the_limit_and_passes_a_good_one() -> None:
     analysis = Analysis(min_rows=100, min_agreement=0.97)
-    passing = find_least_counts(lambda k, n: judge(analysis, AnalysisSums(rows=share(k, n))).outcome is Outcome.PASSED)
+    passing = find_least_counts(
+        lambda k, n: judge(analysis, AnalysisSums(rows=share(k, n))).outcome is AnalysisState.PASSED
+    )
     assert (simulate_agreeing_rows(0.9699) >= passing).any(axis=1).mean() <= 0.05
     assert (simulate_agreeing_rows(0.99) >= passing).any(axis=1).mean() >= 0.99
 
@@ -76,7 +78,7 @@ def test_verdict(sums: dict[str, object], seconds: float, outcome: str, reason: 
 
 def test_optional_checks_can_be_disabled() -> None:
     sums = AnalysisSums(rows=share(2000, 2000), members={"a": share(0, 2000)}, timings=share(0, 60))
-    assert judge(Analysis(min_member_agreement=0), sums).outcome is Outcome.PASSED
+    assert judge(Analysis(min_member_agreement=0), sums).outcome is AnalysisState.PASSED
 
 
 def test_pooled_sums_give_the_figures_of_all_pods() -> None:
@@ -103,7 +105,7 @@ def test_one_limit_of_the_user_brings_back_the_released_defaults_of_the_others()
 
 def test_first_slow_batches_reject_nothing() -> None:
     verdict = judge(Analysis(max_slowdown=1.2), AnalysisSums(timings=share(0, 12), log_slowdown=12))
-    assert verdict.outcome is Outcome.UNDECIDED
+    assert verdict.outcome is AnalysisState.UNDECIDED
 
 
 SHIFTED = Difference(key="y", measure=Measure.FLOATS, rows=1000, varying_rows=9, paired=4, squares=1, unpaired=10)
@@ -123,6 +125,6 @@ SHIFTED = Difference(key="y", measure=Measure.FLOATS, rows=1000, varying_rows=9,
 )
 def test_waiting_analysis_reports_its_rows_and_its_remaining_time(settings, sums, parts) -> None:
     verdict = judge(Analysis(**settings), pool([AnalysisSums.model_validate(sums)]), 10)
-    assert verdict.outcome is Outcome.UNDECIDED
+    assert verdict.outcome is AnalysisState.UNDECIDED
     assert [part for part in parts if part not in verdict.message] == [], verdict.message
     assert ("timeoutSeconds" in verdict.message) == ("timeoutSeconds" in parts[-1])

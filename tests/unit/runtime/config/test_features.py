@@ -12,7 +12,7 @@ from pydantic import ValidationError
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_runtime.config import RuntimeConfig, features
 from ensemble_runtime.config.calibration import Calibration, TensorRange
-from ensemble_runtime.config.features import EXCLUSIONS, Exclusion, Feature
+from ensemble_runtime.config.features import EXCLUSIONS, EnsembleFeature, Exclusion
 from ensemble_runtime.errors import DataError, ManifestError
 from ensemblectl.checking.evaluate.ensemble import EvaluateOptions, evaluate_ensemble
 from ensemblectl.checking.optimize.run import OptimizeOptions, optimize_ensemble
@@ -35,7 +35,7 @@ WEB_APP = {
     "options": {"inputs": [X], "outputs": [Y], "predict": True, "app": {"path": "/predict"}},
 }
 
-CHANGES: dict[Feature, dict[str, Any]] = {
+CHANGES: dict[EnsembleFeature, dict[str, Any]] = {
     features.LEVELS: {"b": {"level": 2}, "inputs": X | {"name": "s", "shape": [2], "stack": {"groups": [["a"]]}}},
     features.SHADOWS: {"b": {"shadow": True}},
     features.CASCADE: {"combination": {"cascade": {"sameAnswer": "Always"}}},

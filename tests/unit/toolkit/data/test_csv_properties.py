@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_runtime.data.tables import csv_rows
-from ensemble_runtime.data.tables.csv_header import Header
+from ensemble_runtime.data.tables.csv_header import CsvHeader
 from ensemble_runtime.data.tables.csv_numbers import cast_numbers
 from ensemble_runtime.data.tables.csv_tables import read_table
 from ensemble_runtime.data.tables.parsing import ignore_warning, parse_column
@@ -27,7 +27,7 @@ def split(text: str, batch_rows: int) -> dict[int, tuple]:
     """Return each row's line and cells, or its error, for a table of three columns."""
     found = {}
     with patch.object(csv_rows, "_MAX_BATCH_ROWS", batch_rows):
-        splitter = csv_rows.RowSplitter(Header(",", ["a", "b", "c"], 0, is_padded=False), "rows", ignore_warning)
+        splitter = csv_rows.RowSplitter(CsvHeader(",", ["a", "b", "c"], 0, is_padded=False), "rows", ignore_warning)
     for rows in splitter.split(iter(io.StringIO(text, newline=""))):
         cells = [list(row.values()) for row in rows.cells.to_pylist()]
         found |= dict(zip(rows.numbers.tolist(), zip(rows.lines.tolist(), cells, strict=True), strict=True))

@@ -15,7 +15,7 @@ from ensemble_runtime.checks.tolerances import CONVERTED_TABULAR
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.integrations.autogluon.backend import load_fold
 from ensemble_runtime.integrations.autogluon.features import Dtypes, to_frame
-from ensemble_runtime.integrations.autogluon.files import Header, write_file
+from ensemble_runtime.integrations.autogluon.files import FoldHeader, write_file
 from ensemble_runtime.integrations.autogluon.loading import get_python_version
 from ensemble_runtime.integrations.autogluon.predictors import is_calibrated
 from ensemble_runtime.models.backends.base import Array
@@ -78,7 +78,7 @@ def write_fold(path: Path, model: Any, rows: Rows, targets: Targets) -> WrittenF
         encoder = describe_encoder(fast_path, rows.dtypes, rows.matrix[0])
         content: dict[str, Any] = {"kind": fast_path.kind, "model": fast_path.fields, "encoder": encoder}
         is_clipped = bool(model.normalize_pred_probas)
-        _write(path, Header(), content, rows, targets, is_clipped=is_clipped)
+        _write(path, FoldHeader(), content, rows, targets, is_clipped=is_clipped)
         return WrittenFold(_verify(path, rows, targets, expected), None)
     except (UnsupportedModelError, ModelInvalidError) as error:
         reason = str(error)
@@ -90,9 +90,9 @@ def write_fold(path: Path, model: Any, rows: Rows, targets: Targets) -> WrittenF
     return WrittenFold(_verify(path, rows, targets, expected), reason)
 
 
-def describe_versions() -> Header:
+def describe_versions() -> FoldHeader:
     """Return the header of a file that holds AutoGluon's own objects."""
-    return Header(autogluon=metadata.version("autogluon.tabular"), python=get_python_version())
+    return FoldHeader(autogluon=metadata.version("autogluon.tabular"), python=get_python_version())
 
 
 def list_features(model: Any) -> list[str]:
@@ -118,7 +118,7 @@ def _copy_model(model: Any, dtypes: Dtypes) -> dict[str, Any]:
 
 
 def _write(
-    path: Path, versions: Header, content: Mapping[str, Any], rows: Rows, targets: Targets, *, is_clipped: bool
+    path: Path, versions: FoldHeader, content: Mapping[str, Any], rows: Rows, targets: Targets, *, is_clipped: bool
 ) -> None:
     is_classifier = targets.class_positions is not None
     sizes = {"input_width": len(rows.dtypes), "output_width": targets.width, "is_classifier": is_classifier}

@@ -25,7 +25,7 @@ from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.backends.base import Array
 from ensemble_runtime.models.partition.execute.gpu_runs import GpuResources, GpuStep, bind_gpu_runs, queue_steps
-from ensemble_runtime.models.partition.execute.program import Program, Run, build_program
+from ensemble_runtime.models.partition.execute.program import OperatorRun, Program, build_program
 from ensemble_runtime.models.partition.execute.second_process import (
     CONTROL_BYTES,
     DONE,
@@ -49,7 +49,7 @@ from ensemble_runtime.models.partition.execute.sessions import (
     open_session,
 )
 from ensemble_runtime.models.partition.execute.shared_tensors import HostMemory, SharedMemory, SharedMemoryPool
-from ensemble_runtime.models.partition.graph import Graph, Placement, can_infer_all_shapes, resolve_shapes
+from ensemble_runtime.models.partition.graph import Graph, OperatorPlacement, can_infer_all_shapes, resolve_shapes
 
 _MIN_CACHED_SHAPES, _MAX_CACHED_SHAPES = 32, 256
 """Bounds on the number of cached input shapes, which otherwise equals the batch size.
@@ -70,7 +70,7 @@ def _drop_session_weights(graph: Graph, prelude: Sequence[str]) -> Graph:
 class PartitionExecutor:
     """Executes batches of a placed graph."""
 
-    def __init__(self, graph: Graph, placement: Placement, devices: tuple[Device, Device]) -> None:
+    def __init__(self, graph: Graph, placement: OperatorPlacement, devices: tuple[Device, Device]) -> None:
         """Start the second device's process and open the sessions.
 
         The calling thread must be bound to the first device.
@@ -234,7 +234,7 @@ def _input_buffer(program: Program, memory: HostMemory, name: str) -> Array:
     return memory.array(transposed.name).transpose(np.argsort(transposed.axes))
 
 
-def bind_cpu_run(session: Any, names: Mapping[str, str], run: Run, memory: HostMemory) -> Callable[[], None]:
+def bind_cpu_run(session: Any, names: Mapping[str, str], run: OperatorRun, memory: HostMemory) -> Callable[[], None]:
     """Bind a session to a run's host buffers and return a function that executes it.
 
     Args:

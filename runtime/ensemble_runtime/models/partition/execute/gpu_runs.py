@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemble_runtime.models.backends.checks import classify_errors
 from ensemble_runtime.models.devices.cuda import CudaContext, CudaError, DeviceBuffer, Event, MemoryCopy, Stream
-from ensemble_runtime.models.partition.execute.program import Run
+from ensemble_runtime.models.partition.execute.program import OperatorRun
 from ensemble_runtime.models.partition.execute.second_process import FlagChannel
 from ensemble_runtime.models.partition.execute.sessions import AsyncRuns, make_run_callable
 from ensemble_runtime.models.partition.execute.shared_tensors import BindingArguments, ByteRange, HostMemory, pin_pages
@@ -179,7 +179,7 @@ _ALIGNMENT = 256
 
 @classify_errors("cannot be bound to a GPU", DeviceUnavailableError, ModelInvalidError)
 def bind_gpu_runs(
-    runs: Sequence[Run],
+    runs: Sequence[OperatorRun],
     sessions: Sessions,
     memory: HostMemory,
     gpu: GpuResources,
@@ -219,7 +219,7 @@ def bind_gpu_runs(
 
 
 def _bind_run(
-    run: Run,
+    run: OperatorRun,
     session: Any,
     names: Mapping[str, str],
     host: HostMemory,
@@ -252,7 +252,7 @@ def _is_fully_on_gpu(session: Any) -> bool:
     return all(part.ep_name == "CUDAExecutionProvider" for part in session.get_provider_graph_assignment_info())
 
 
-def _host_inputs(run: Run, session: Any, names: Mapping[str, str]) -> frozenset[str]:
+def _host_inputs(run: OperatorRun, session: Any, names: Mapping[str, str]) -> frozenset[str]:
     """Return the inputs that a run's session reads in host memory, such as shapes and sequence lengths."""
     if not hasattr(session, "get_input_memory_infos"):
         raise LookupError(

@@ -18,7 +18,7 @@ from itertools import pairwise
 import onnx
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.models.partition.graph import Graph, Operator, Placement, shape_only_operators
+from ensemble_runtime.models.partition.graph import Graph, Operator, OperatorPlacement, shape_only_operators
 
 _VIEW_OPS = {"Flatten", "Identity", "Reshape", "Squeeze", "Unsqueeze"}
 _MIN_SHARED_WEIGHT_BYTES = 4096
@@ -44,7 +44,7 @@ class Transposed:
 
 
 @dataclass(frozen=True)
-class Run:
+class OperatorRun:
     """Operators on one device that are executed by one call."""
 
     device: int
@@ -62,7 +62,7 @@ class Run:
 class Program:
     """The runs and views that compute one batch."""
 
-    runs: tuple[Run, ...]
+    runs: tuple[OperatorRun, ...]
     """The runs in topological order."""
     prelude: tuple[str, ...]
     """Operators that depend on shapes only."""
@@ -71,7 +71,7 @@ class Program:
     """Inputs that are read only through a transpose."""
 
 
-def build_program(graph: Graph, placement: Placement) -> Program:
+def build_program(graph: Graph, placement: OperatorPlacement) -> Program:
     """Split a placed graph into runs.
 
     Raises:
@@ -98,7 +98,7 @@ def root_tensor(views: Mapping[str, View], name: str) -> str:
     return name
 
 
-def _order_operators(graph: Graph, placement: Placement) -> list[Operator]:
+def _order_operators(graph: Graph, placement: OperatorPlacement) -> list[Operator]:
     if missing := [x.name for x in graph.operators if placement.device.get(x.name) not in (0, 1)]:
         raise ModelInvalidError(f"the partition has no device for operator {missing[0]}")
     order = [graph.by_name[name] for name in placement.order] if placement.order else list(graph.operators)
@@ -173,7 +173,7 @@ def _find_dependencies(graph: Graph, prelude: set[str], view_operators: set[str]
 
 
 def _group_operators(
-    graph: Graph, placement: Placement, working: Sequence[Operator], needs: Mapping[str, frozenset[str]]
+    graph: Graph, placement: OperatorPlacement, working: Sequence[Operator], needs: Mapping[str, frozenset[str]]
 ) -> list[list[str]]:
     """Group the operators into runs, in topological order."""
     position = {operator.name: i for i, operator in enumerate(working)}
@@ -228,17 +228,17 @@ def _transposed_matmuls(
 
 def _build_run(
     graph: Graph,
-    placement: Placement,
+    placement: OperatorPlacement,
     group: Sequence[str],
     view_operators: set[str],
     needs: Mapping[str, frozenset[str]],
-) -> Run:
+) -> OperatorRun:
     own = set(group)
     inside = sorted(own | _internal_views(graph, own, view_operators, needs), key=graph.positions.__getitem__)
     operators = [graph.by_name[name] for name in inside]
     made = {output for operator in operators for output in operator.outputs}
     outputs = [y for x in operators if x.name in own for y in x.outputs]
-    return Run(
+    return OperatorRun(
         device=placement.device[group[0]],
         operators=tuple(inside),
         inputs=tuple(dict.fromkeys(x for operator in operators for x in operator.inputs if x not in made)),
@@ -260,7 +260,7 @@ def _internal_views(
     return found
 
 
-def _add_synchronization(runs: Sequence[Run], needs: Mapping[str, frozenset[str]]) -> tuple[Run, ...]:
+def _add_synchronization(runs: Sequence[OperatorRun], needs: Mapping[str, frozenset[str]]) -> tuple[OperatorRun, ...]:
     """Add each run's cross-device wait, unless an earlier wait implies it."""
     run_of = {name: i for i, run in enumerate(runs) for name in run.operators if name in needs}
     known = {0: -1, 1: -1}

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.models.partition.execute.program import Run
+from ensemble_runtime.models.partition.execute.program import OperatorRun
 from ensemble_runtime.models.partition.execute.shared_tensors import ByteRange
 
 GPU = 0
@@ -71,7 +71,7 @@ class _Upload:
 
 
 def plan_transfers(
-    runs: Sequence[Run],
+    runs: Sequence[OperatorRun],
     span: Callable[[str], ByteRange],
     on_host: Mapping[int, Collection[str]],
     given: Iterable[str],
@@ -103,7 +103,7 @@ def plan_transfers(
 
 
 def _list_gpu_runs(
-    runs: Sequence[Run], span: Callable[[str], ByteRange], on_host: Mapping[int, Collection[str]]
+    runs: Sequence[OperatorRun], span: Callable[[str], ByteRange], on_host: Mapping[int, Collection[str]]
 ) -> list[_GpuRun]:
     gpu_runs = []
     for index, run in enumerate(runs):
@@ -132,7 +132,10 @@ def _merge_input_ranges(gpu_runs: Sequence[_GpuRun], input_buffers: Collection[s
 
 
 def _plan_uploads(
-    gpu_runs: Sequence[_GpuRun], runs: Sequence[Run], span: Callable[[str], ByteRange], input_buffers: Collection[str]
+    gpu_runs: Sequence[_GpuRun],
+    runs: Sequence[OperatorRun],
+    span: Callable[[str], ByteRange],
+    input_buffers: Collection[str],
 ) -> tuple[list[_Upload], list[ByteRange]]:
     """Return the uploads of each batch in their order, and the constant ranges, which are uploaded once."""
     cpu_runs = [run for run in runs if run.device != GPU]
@@ -164,7 +167,10 @@ def _find_missing_ranges(gpu_runs: Sequence[_GpuRun]) -> Iterator[tuple[int, Byt
 
 
 def _find_host_reads(
-    runs: Sequence[Run], span: Callable[[str], ByteRange], on_host: Mapping[int, Collection[str]], taken: Iterable[str]
+    runs: Sequence[OperatorRun],
+    span: Callable[[str], ByteRange],
+    on_host: Mapping[int, Collection[str]],
+    taken: Iterable[str],
 ) -> dict[str, list[ByteRange]]:
     """Return, by buffer, the ranges that are read in host memory."""
     names = list(taken)
@@ -210,7 +216,7 @@ def _plan_allocations(gpu_runs: Sequence[_GpuRun]) -> tuple[ByteRange, ...]:
     return tuple(allocations)
 
 
-def _availability(runs: Sequence[Run], span: Callable[[str], ByteRange]) -> Callable[[ByteRange], int]:
+def _availability(runs: Sequence[OperatorRun], span: Callable[[str], ByteRange]) -> Callable[[ByteRange], int]:
     """Return a function that gives the first GPU run before which the other device is known to have written a range."""
     made = [(i, span(y)) for i, run in enumerate(runs) if run.device != GPU for y in run.outputs]
     flags, known = [], -1

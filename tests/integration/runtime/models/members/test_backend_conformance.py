@@ -17,7 +17,7 @@ from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource
 from ensemble_runtime.config.formats import format_info, installed_formats
 from ensemble_runtime.config.model_description import DescriptionRequest, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.integrations.autogluon.files import Header, write_file
+from ensemble_runtime.integrations.autogluon.files import FoldHeader, write_file
 from ensemble_runtime.models.backends import registry
 from ensemble_runtime.models.backends.base import ModelBackend, default_cpu_device
 from ensemble_runtime.models.backends.torch.graph import suppress_warnings
@@ -99,7 +99,7 @@ def write_autogluon_fold(path: Path) -> Path:
     """Write the fold of a regressor on its fast path, which does not need AutoGluon."""
     layer = ("linear", WEIGHTS[:, :1], np.zeros(1, np.float32))
     content = {"kind": "MLP", "model": {"layers": [layer]}, "encoder": None}
-    write_file(path, Header(input_width=4, output_width=1), content)
+    write_file(path, FoldHeader(input_width=4, output_width=1), content)
     return path
 
 

@@ -21,14 +21,14 @@ from onnx import TensorProto, helper, numpy_helper
 from ensemble_runtime.config import Device
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.models.partition.graph import Graph, Placement, parse_graph, resolve_shapes
+from ensemble_runtime.models.partition.graph import Graph, OperatorPlacement, parse_graph, resolve_shapes
 from ensemble_runtime.models.partition.rewrite import split_recurrent, splittable_operators
 
 Devices = tuple[Device, Device]
 Whole = Callable[[onnx.ModelProto], Any]
 
 
-def spread(graph: Graph, seed: int) -> Placement:
+def spread(graph: Graph, seed: int) -> OperatorPlacement:
     """Return a random placement in a random topological order."""
     rng = random.Random(seed)
     waiting = {x.name: len(graph.predecessors[x.name]) for x in graph.operators}
@@ -40,11 +40,11 @@ def spread(graph: Graph, seed: int) -> Placement:
         for after in waiting:
             if name in graph.predecessors[after]:
                 waiting[after] -= 1
-    return Placement({name: rng.randrange(2) for name in order}, tuple(order))
+    return OperatorPlacement({name: rng.randrange(2) for name in order}, tuple(order))
 
 
 @contextmanager
-def executor(graph: Graph, placement: Placement, devices: Devices) -> Iterator[PartitionExecutor]:
+def executor(graph: Graph, placement: OperatorPlacement, devices: Devices) -> Iterator[PartitionExecutor]:
     with closing(PartitionExecutor(graph, placement, devices)) as found:
         yield found
 
@@ -126,7 +126,7 @@ def test_chunks_of_a_layer_share_one_session(recurrent_models: ModuleType, two_d
     changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 2))
     layers = {name: i for i, name in enumerate(splittable_operators(graph))}
     device = {x.name: layers.get(x.name.split("/")[0], 0) for x in changed.operators}
-    with executor(changed, Placement(device), two_devices) as both:
+    with executor(changed, OperatorPlacement(device), two_devices) as both:
         assert both.held_bytes[0] + both.held_bytes[1] <= sum(changed.weights.values())
 
 
@@ -135,7 +135,7 @@ def test_placement_may_leave_one_device_idle(recurrent_models: ModuleType, whole
     graph = parse_graph(model, {"x": (2, 4, 8)})
     x = np.ones((2, 4, 8), np.float32)
     for device in (0, 1):
-        with executor(graph, Placement({y.name: device for y in graph.operators}), two_devices) as both:
+        with executor(graph, OperatorPlacement({y.name: device for y in graph.operators}), two_devices) as both:
             np.testing.assert_allclose(both.compute([x])[0], whole(model).run(None, {"x": x})[0], rtol=1e-5)
 
 
@@ -223,7 +223,7 @@ def test_executor_survives_failed_batch(two_devices: Devices, fails_on: int) -> 
     graph = parse_graph(failing_model(), {"i": (2,)})
     other = 1 - fails_on
     device = {"look-up": fails_on, "left": other, "right": fails_on, "sum": other}
-    with executor(graph, Placement(device), two_devices) as both:
+    with executor(graph, OperatorPlacement(device), two_devices) as both:
         for _ in range(3):
             with pytest.raises(Exception, match=r"index|indices"):
                 both.compute([np.array([0, 7])])
@@ -290,8 +290,8 @@ def test_mismatched_shape_is_rejected(recurrent_models: ModuleType, two_devices:
 def test_incomplete_or_misordered_placement_is_rejected(recurrent_models: ModuleType, two_devices: Devices) -> None:
     graph = parse_graph(recurrent_models.stacked("LSTM", 8, 1, 6), {"x": (1, 6, 8)})
     with pytest.raises(ModelInvalidError, match="no device"):
-        PartitionExecutor(graph, Placement({}), two_devices)
+        PartitionExecutor(graph, OperatorPlacement({}), two_devices)
     everywhere = {x.name: 0 for x in graph.operators}
     backwards = tuple(x.name for x in reversed(graph.operators))
     with pytest.raises(ModelInvalidError, match="order"):
-        PartitionExecutor(graph, Placement(everywhere, backwards), two_devices)
+        PartitionExecutor(graph, OperatorPlacement(everywhere, backwards), two_devices)

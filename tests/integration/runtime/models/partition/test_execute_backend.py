@@ -10,7 +10,7 @@ import pytest
 
 from ensemble_runtime.config import Device
 from ensemble_runtime.models.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.models.partition.graph import Placement, parse_graph
+from ensemble_runtime.models.partition.graph import OperatorPlacement, parse_graph
 from ensemble_runtime.models.partition.rewrite import split_recurrent, splittable_operators
 from support.partitions import backend_cases, with_weights
 
@@ -28,7 +28,7 @@ def test_backend_case(two_devices: tuple[Device, Device], case: Any, first: int,
         assert len(splittable_operators(graph)) == 1
         changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), steps))
         device = {x.name: (first + i) % 2 for i, x in enumerate(changed.operators)}
-        with closing(PartitionExecutor(changed, Placement(device), two_devices)) as both:
+        with closing(PartitionExecutor(changed, OperatorPlacement(device), two_devices)) as both:
             found = both.compute([feeds[name] for name in changed.inputs])
         for expected, actual in zip(outputs, found, strict=True):
             np.testing.assert_allclose(actual, expected, rtol=case.rtol, atol=case.atol)

@@ -29,11 +29,11 @@ from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, O
 from ensemble_runtime.models.backends.onnx.model import OnnxModel
 from ensemble_runtime.models.partition.execute import gpu_runs
 from ensemble_runtime.models.partition.execute.executor import PartitionExecutor
-from ensemble_runtime.models.partition.execute.program import Run
+from ensemble_runtime.models.partition.execute.program import OperatorRun
 from ensemble_runtime.models.partition.execute.sessions import make_run_callable
 from ensemble_runtime.models.partition.execute.shared_tensors import ByteRange
 from ensemble_runtime.models.partition.execute.transfers import plan_transfers
-from ensemble_runtime.models.partition.graph import Placement, parse_graph
+from ensemble_runtime.models.partition.graph import OperatorPlacement, parse_graph
 from ensemble_runtime.models.partition.measure import measure_links, measure_operators
 from ensemble_runtime.models.partition.partitioned_model import PartitionedModel, load_split
 from ensemble_runtime.models.partition.rewrite import alternate_layers, split_recurrent, splittable_operators
@@ -134,7 +134,7 @@ def test_tensor_with_several_consumers_is_transferred_once(devices: Devices, who
     graph = parse_graph(_model(nodes, {"x": ["rows", 4]}, ["y"]), {"x": (3, 4)})
     device = {x.name: int("core" in x.name) for x in graph.operators}
     alone = whole(graph.model)
-    with closing(PartitionExecutor(graph, Placement(device), devices)) as both:
+    with closing(PartitionExecutor(graph, OperatorPlacement(device), devices)) as both:
         for x in batches(4, (3,), 4):
             gpu.clear()
             np.testing.assert_allclose(both.compute([x])[0], alone.run(None, {"x": x})[0], rtol=1e-6)
@@ -146,12 +146,12 @@ def test_tensor_with_several_consumers_is_transferred_once(devices: Devices, who
 def test_uploads_are_enqueued_as_early_as_possible() -> None:
     """Inputs are uploaded at batch start, and CPU outputs after the first flag that covers them."""
     runs = [
-        Run(1, ("core",), ("x",), ("a",)),
-        Run(1, ("core again",), ("x",), ("b",), feeds=True),
-        Run(0, ("first",), ("b", "z"), ("c",), waits=1),
-        Run(1, ("and again",), ("c",), ("d",), waits=2, feeds=True),
-        Run(0, ("second",), ("c", "z", "w"), ("e",)),
-        Run(0, ("last",), ("a", "d", "e"), ("y",), waits=3),
+        OperatorRun(1, ("core",), ("x",), ("a",)),
+        OperatorRun(1, ("core again",), ("x",), ("b",), feeds=True),
+        OperatorRun(0, ("first",), ("b", "z"), ("c",), waits=1),
+        OperatorRun(1, ("and again",), ("c",), ("d",), waits=2, feeds=True),
+        OperatorRun(0, ("second",), ("c", "z", "w"), ("e",)),
+        OperatorRun(0, ("last",), ("a", "d", "e"), ("y",), waits=3),
     ]
     a, b, c, d, w, y, z = (ByteRange(name, 0, 64) for name in "abcdwyz")
     found = plan_transfers(runs, lambda name: ByteRange(name, 0, 64), {2: (), 4: (), 5: ()}, given="xzw", taken="y")
@@ -171,8 +171,8 @@ def test_misaligned_overlapping_view_is_rejected(offset: int, fits: bool) -> Non
         "y": ByteRange("y", 0, 128),
     }
     runs = [
-        Run(1, ("core",), ("x",), ("whole",), feeds=True),
-        Run(0, ("gpu",), ("part", "whole"), ("y",), waits=0),
+        OperatorRun(1, ("core",), ("x",), ("whole",), feeds=True),
+        OperatorRun(0, ("gpu",), ("part", "whole"), ("y",), waits=0),
     ]
     if fits:
         assert plan_transfers(runs, spans.__getitem__, {1: ()}, given=(), taken="y").places[0] == spans["whole"]
@@ -194,7 +194,7 @@ def test_shared_concat_buffer_transfers_only_remote_parts(devices: Devices, whol
     graph = parse_graph(_model(nodes, {"x": ["rows", 4]}, ["y", "z"]), {"x": (3, 4)})
     device = {x.name: int("core" in x.name) for x in graph.operators}
     alone = whole(graph.model)
-    with closing(PartitionExecutor(graph, Placement(device), devices)) as both:
+    with closing(PartitionExecutor(graph, OperatorPlacement(device), devices)) as both:
         for x in batches(4, (3,), 4):
             gpu.clear()
             for found, expected in zip(both.compute([x]), alone.run(["y", "z"], {"x": x}), strict=True):
@@ -216,7 +216,7 @@ def test_inputs_read_in_host_memory_are_not_stale(devices: Devices, whole: Any, 
     shapes = {"x": [5, "rows", 4], "given": ["rows"]}
     model = _model(nodes, shapes, ["all", "again"], weights, integers=("given", "again"))
     graph = parse_graph(model, {"x": (5, 3, 4), "given": (3,)})
-    placement = Placement({"lengths": lengths_from, "lstm": 0, "again": 1})
+    placement = OperatorPlacement({"lengths": lengths_from, "lstm": 0, "again": 1})
     with closing(PartitionExecutor(graph, placement, devices)) as both:
         for i, x in enumerate(batches(4, (3,), 5, 4)):
             feeds = {"x": x.transpose(1, 0, 2), "given": np.array([5, 1 + i, -2], np.int32)}
@@ -317,7 +317,7 @@ def test_gpu_runs_are_enqueued_asynchronously(devices: Devices, whole: Any, gpu:
     graph = parse_graph(_model(nodes, {"x": ["rows", 4]}, ["y"]), {"x": (3, 4)})
     x = next(batches(1, (3,), 4))
     with closing(
-        PartitionExecutor(graph, Placement({x.name: int(x.name == "core") for x in graph.operators}), devices)
+        PartitionExecutor(graph, OperatorPlacement({x.name: int(x.name == "core") for x in graph.operators}), devices)
     ) as both:
         both.compute([x])  # binds
         queued, ups = gpu.queued, len(gpu.up)
@@ -363,7 +363,7 @@ def test_run_with_cpu_fallback_operator_is_synchronous(devices: Devices, whole: 
     ]
     graph = parse_graph(_model(nodes, {"x": ["rows", 4]}, ["y"]), {"x": (3, 4)})
     with closing(
-        PartitionExecutor(graph, Placement({x.name: int(x.name == "core") for x in graph.operators}), devices)
+        PartitionExecutor(graph, OperatorPlacement({x.name: int(x.name == "core") for x in graph.operators}), devices)
     ) as both:
         for x in batches(3, (3,), 4):
             np.testing.assert_allclose(both.compute([x])[0], whole(graph.model).run(None, {"x": x})[0], rtol=1e-5)
@@ -382,7 +382,7 @@ def test_runs_with_cpu_fallback_do_not_overlap(devices: Devices, whole: Any, gpu
     ]
     graph = parse_graph(_model(nodes, {"x": ["rows", 4]}, ["y"]), {"x": (3, 4)})
     order = tuple(node.name for node in nodes)
-    placement = Placement({name: int("core" in name) for name in order}, order)
+    placement = OperatorPlacement({name: int("core" in name) for name in order}, order)
     with closing(PartitionExecutor(graph, placement, devices)) as both:
         for x in batches(3, (3,), 4):
             np.testing.assert_allclose(both.compute([x])[0], whole(graph.model).run(None, {"x": x})[0], rtol=1e-5)
@@ -448,7 +448,7 @@ def test_executor_survives_failed_batch(devices: Devices, gpu: AbsentGpu, fails_
     table = {"table": np.arange(12, dtype=np.float32).reshape(3, 4)}
     graph = parse_graph(_model(nodes, {"i": ["rows"]}, ["y"], table, integers=("i",)), {"i": (2,)})
     other = 1 - fails_on
-    placement = Placement({"look-up": fails_on, "left": other, "right": fails_on, "sum": other})
+    placement = OperatorPlacement({"look-up": fails_on, "left": other, "right": fails_on, "sum": other})
     with closing(PartitionExecutor(graph, placement, devices)) as both:
         for _ in range(2):
             with pytest.raises(Exception, match=r"index|indices"):

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.analysis import SCALE_ROWS, Analysis, AnalysisSums, Outcome, Verdict, judge
+from ensemble_runtime.config.analysis import SCALE_ROWS, Analysis, AnalysisState, AnalysisSums, Verdict, judge
 from ensemble_runtime.config.updates import Update, UpdateState, Version
 from support.classifiers import MATRIX, ROWS, classify, infer, send_traffic, write_classifier
 from support.sample_transforms import declare
@@ -82,7 +82,7 @@ class Runtime:
     def decide(self, name: str) -> Verdict:
         def read_final_verdict() -> Verdict | None:
             verdict = judge(ANALYSIS, self.read_sums(name))
-            return None if verdict.outcome is Outcome.UNDECIDED else verdict
+            return None if verdict.outcome is AnalysisState.UNDECIDED else verdict
 
         return self.server.until(read_final_verdict)
 
@@ -126,7 +126,7 @@ def test_the_rows_of_a_transform_are_analyzed(serve: Any, config: dict[str, Any]
         runtime.propose("permuted", "heavy", PERMUTED)
         verdict = runtime.decide("permuted")
     # The first 128 results only set the scale of their values, so the member's rows decide long before them.
-    assert (verdict.outcome, verdict.reason) == (Outcome.FAILED, "LowMemberAgreement")
+    assert (verdict.outcome, verdict.reason) == (AnalysisState.FAILED, "LowMemberAgreement")
     assert "'heavy'" in verdict.message
     assert_only_first_version_served(responses)
 
@@ -171,7 +171,7 @@ def test_analysis_continues_after_a_process_dies(serve: Any, config: dict[str, A
         os.kill(runtime.server.pid(role), signal.SIGKILL)
         rows = runtime.read_sums("retrained").rows.total
         runtime.server.until(lambda: runtime.read_sums("retrained").rows.total > rows + 100)
-        assert runtime.decide("retrained").outcome is Outcome.PASSED
+        assert runtime.decide("retrained").outcome is AnalysisState.PASSED
     assert_only_first_version_served(responses)
 
 

@@ -33,7 +33,7 @@ from ensemble_runtime.config.features import (
     SHADOWS,
     STACKING_RULE,
     TRANSFORMS,
-    Feature,
+    EnsembleFeature,
     find_exclusion,
 )
 from ensemblectl.checking.evaluate.ensemble import EvaluateOptions, evaluate_ensemble
@@ -43,7 +43,7 @@ from ensemblectl.util.manifests.files import read_manifest
 from support.shapley import explain_exactly, write_background
 
 Array = NDArray[Any]
-Features = set[Feature]
+Features = set[EnsembleFeature]
 
 ENSEMBLES = {
     "stack": {LEVELS, SHADOWS, TRANSFORMS, PREDICTION_LOG},

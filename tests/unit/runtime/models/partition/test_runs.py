@@ -14,7 +14,7 @@ from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.errors import DeviceUnavailableError
 from ensemble_runtime.models.partition.execute.program import build_program, root_tensor
 from ensemble_runtime.models.partition.execute.sessions import extract_subgraph, open_session
-from ensemble_runtime.models.partition.graph import Graph, Placement, parse_graph
+from ensemble_runtime.models.partition.graph import Graph, OperatorPlacement, parse_graph
 from ensemble_runtime.models.partition.rewrite import alternate_layers, split_recurrent
 
 
@@ -40,8 +40,8 @@ def layers(count: int, steps: int, chunk: int) -> Graph:
     return split_recurrent(parse_graph(model, {"x": (2, steps, 16)}), {f"layer{i}": chunk for i in range(count)})
 
 
-def by_layer(graph: Graph) -> Placement:
-    return Placement({x.name: int("layer1" in x.name or "squeeze1" in x.name) for x in graph.operators})
+def by_layer(graph: Graph) -> OperatorPlacement:
+    return OperatorPlacement({x.name: int("layer1" in x.name or "squeeze1" in x.name) for x in graph.operators})
 
 
 def needed_before(graph: Graph) -> dict[str, set[str]]:
@@ -80,7 +80,7 @@ def test_chunk_waits_only_for_its_predecessor_on_other_device() -> None:
 def test_any_placement_respects_dependencies(count: int, chunk: int, bits: int) -> None:
     """When each device runs as far ahead as its waits allow, no operator starts before its predecessors finish."""
     graph = layers(count, 6, chunk)
-    placement = Placement({x.name: bits >> (i % 33) & 1 for i, x in enumerate(graph.operators)})
+    placement = OperatorPlacement({x.name: bits >> (i % 33) & 1 for i, x in enumerate(graph.operators)})
     found = build_program(graph, placement)
     before = needed_before(graph)
     computed = {name for run in found.runs for name in run.operators}

@@ -15,9 +15,9 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.partition.schedule import (
     Flow,
     Link,
+    OperatorGroup,
     Schedule,
     SchedulingProblem,
-    Task,
     candidate_orders,
     coarsen,
     merge_groups,
@@ -205,7 +205,7 @@ def test_shared_weights_count_once_per_device() -> None:
 
 
 def test_tensors_count_only_while_live() -> None:
-    tasks = tuple(Task(name, (1.0, 1.0), (), 10 if name == "b" else 0) for name in "abc")
+    tasks = tuple(OperatorGroup(name, (1.0, 1.0), (), 10 if name == "b" else 0) for name in "abc")
     flows = (Flow("x", 100, None, (0,)), Flow("ab", 30, 0, (1,)), Flow("bc", 7, 1, (2,)), Flow("y", 1, 2, (), True))
     instance = SchedulingProblem(tasks, flows, {}, home=1)
     assert instance.scarce_bytes((0, 0, 0)) == 130
@@ -238,9 +238,9 @@ def test_infeasible_latency_error_reports_fastest_schedule() -> None:
 
 def test_invalid_problems_are_rejected() -> None:
     with pytest.raises(ModelInvalidError, match="read before it is produced"):
-        SchedulingProblem((Task("a", (1.0, 1.0)), Task("b", (1.0, 1.0))), (Flow("x", 1, 1, (0,)),))
+        SchedulingProblem((OperatorGroup("a", (1.0, 1.0)), OperatorGroup("b", (1.0, 1.0))), (Flow("x", 1, 1, (0,)),))
     with pytest.raises(ModelInvalidError, match="no finite time"):
-        SchedulingProblem((Task("a", (None, None)),), ())
+        SchedulingProblem((OperatorGroup("a", (None, None)),), ())
     with pytest.raises(ModelInvalidError, match="no operators"):
         minimize_makespan(SchedulingProblem((), ()))
 
@@ -276,8 +276,11 @@ def test_coarsening_preserves_work_and_acyclicity(seed: int, count: int, cheap: 
 
 
 def test_coarsening_merges_cheap_chains_but_not_large_weights() -> None:
-    tasks = (Task("table", (1e-6, 1e-6), ("table",)), *(Task(f"t{i}", (1e-6, 1e-6)) for i in range(3)))
-    slow = Task("slow", (1.0, 1.0), ("w",))
+    tasks = (
+        OperatorGroup("table", (1e-6, 1e-6), ("table",)),
+        *(OperatorGroup(f"t{i}", (1e-6, 1e-6)) for i in range(3)),
+    )
+    slow = OperatorGroup("slow", (1.0, 1.0), ("w",))
     flows = [Flow(f"f{i}", 4, i, (i + 1,)) for i in range(4)]
     instance = SchedulingProblem((*tasks, slow), (*flows, Flow("y", 4, 4, (), True)), {"table": 10**9, "w": 10**6})
     assert coarsen(instance, 1e-5) == ((0,), (1, 2, 3, 4))
@@ -293,7 +296,7 @@ def test_search_scales_to_two_thousand_operators() -> None:
 
 
 def test_transfer_cost_depends_on_direction() -> None:
-    tasks = (Task("a", (1.0, None)), Task("b", (None, 1.0)), Task("c", (1.0, None)))
+    tasks = (OperatorGroup("a", (1.0, None)), OperatorGroup("b", (None, 1.0)), OperatorGroup("c", (1.0, None)))
     flows = (Flow("ab", 10, 0, (1,)), Flow("bc", 10, 1, (2,)), Flow("y", 10, 2, (), True))
     instance = SchedulingProblem(tasks, flows, {}, (Link(0.5, 0.1), Link(0.25, 0.0)), home=1)
     schedule = minimize_makespan(instance)

@@ -22,7 +22,7 @@ from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_runtime.config import Datatype, ModelFormat, OutputKind, Predictions, Rule, TensorSpec
-from ensemble_runtime.config.model_description import Sample, SampleOutput, Signature, TensorSignature
+from ensemble_runtime.config.model_description import SampleOutput, Signature, TensorSignature, TrialRun
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.backends.base import match_tensors
 from ensemblectl.importing.init.discovery import find_model_files
@@ -56,7 +56,7 @@ def model(file: str, *outputs: SampleOutput, longest: int | None = None, **input
         format=ModelFormat.ONNX,
         inputs=tuple(TensorSignature(name=name, datatype=Datatype.FP32, shape=shape) for name, shape in shapes.items()),
     )
-    sample = Sample(inputs=tuple(shapes.values()), outputs=outputs, max_length=longest)
+    sample = TrialRun(inputs=tuple(shapes.values()), outputs=outputs, max_length=longest)
     return InspectedModel(file=file, signature=signature, sample=sample)
 
 
@@ -239,7 +239,7 @@ def test_tensor_without_batch_axis_is_rejected() -> None:
     outlier = InspectedModel(
         file="vad.onnx",
         signature=found.signature.model_copy(update={"inputs": (rate,)}),
-        sample=Sample(inputs=((),), outputs=(output("y", 1),)),
+        sample=TrialRun(inputs=((),), outputs=(output("y", 1),)),
     )
     with pytest.raises(ModelInvalidError, match=r"vad\.onnx: 'sr' has no batch axis"):
         infer_signature([outlier])

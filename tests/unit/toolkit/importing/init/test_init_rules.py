@@ -10,10 +10,10 @@ import pytest
 from ensemble_runtime.config import Datatype, ModelFormat
 from ensemble_runtime.config.model_description import (
     DeclaredTask,
-    Sample,
     SampleOutput,
     Signature,
     TensorSignature,
+    TrialRun,
     UltralyticsExport,
 )
 from ensemble_runtime.errors import ModelInvalidError
@@ -40,7 +40,7 @@ def model(
         inputs=(TensorSignature(name="x", datatype=Datatype.FP32, shape=(-1, 3, 8, 8)),),
         outputs=declared,
     )
-    sample = Sample(inputs=((-1, 3, 8, 8),), outputs=outputs)
+    sample = TrialRun(inputs=((-1, 3, 8, 8),), outputs=outputs)
     declared_task = DeclaredTask(task=task, source=f"task is {task}") if task else None
     return InspectedModel(file="m.onnx", signature=signature, sample=sample, task=declared_task)
 

@@ -9,7 +9,7 @@ import pytest
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_runtime.config import Datatype, ModelFormat, TensorSpec
-from ensemble_runtime.config.model_description import Sample, SampleOutput, Signature, TensorSignature
+from ensemble_runtime.config.model_description import SampleOutput, Signature, TensorSignature, TrialRun
 from ensemblectl.importing.init.evidence import Hints, InspectedModel
 from ensemblectl.importing.init.manifest import MemberEntry, render_manifest
 from ensemblectl.importing.init.signature import infer_signature
@@ -24,7 +24,7 @@ def classifier(threshold: float | None) -> InspectedModel:
         inputs=(TensorSignature(name="x", datatype=Datatype.FP32, shape=(-1, 4)),),
         outputs=(TensorSignature(name="probabilities", threshold=threshold),),
     )
-    return InspectedModel(file="m.onnx", signature=signature, sample=Sample(inputs=((-1, 4),), outputs=(scores,)))
+    return InspectedModel(file="m.onnx", signature=signature, sample=TrialRun(inputs=((-1, 4),), outputs=(scores,)))
 
 
 def infer_labels(thresholds: Sequence[float | None], **options: Any) -> tuple[dict[str, TensorSpec], list[str]]:
