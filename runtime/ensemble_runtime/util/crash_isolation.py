@@ -2,6 +2,9 @@
 
 A child has only the thread that forked. It deadlocks if it needs a lock that another thread held at that moment, as the
 thread pool of CatBoost does shortly after a prediction. That says nothing about the function, so the trial is repeated.
+
+The function may parse a file that the user has not allowed to run code. So only the child's exit code is read, and
+never one of its messages, which are pickles.
 """
 
 from __future__ import annotations
@@ -10,13 +13,13 @@ import faulthandler
 import logging
 import os
 import resource
-import select
 import signal
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
-from ensemble_runtime.util.process import die_with_parent
+from ensemble_runtime.util.child_process import ForkedChild, limit_time, wait_for_children
 
 logger = logging.getLogger(__name__)
 
@@ -32,43 +35,39 @@ def run_in_child(attempt: Callable[[], object]) -> int:
 
     The function may be started several times, each time in a new child.
     """
-    for _ in range(_MAX_RESTARTS):
-        code = _run_unless_stalled(attempt)
-        if code is not None:
-            return code
+    for restarts in range(_MAX_RESTARTS + 1):
+        with ForkedChild(partial(_run_quietly, attempt)) as child:
+            has_stalled = restarts < _MAX_RESTARTS and _detect_stall(child)
+            if has_stalled:
+                child.kill()
+            else:
+                wait_for_children([child])
+                child.pipe.close()  # a long error message would otherwise block the child
+            code = child.wait_for_exit()
+        if not has_stalled or code != -signal.SIGKILL:  # it may have exited just before the kill
+            break
         logger.debug("restarting a trial whose child process has stalled")
-    return _wait_for_exit(_fork_child(attempt))
+    return code
 
 
-def _run_unless_stalled(attempt: Callable[[], object]) -> int | None:
-    """Return the exit code of a child, or None if it was killed because it had stalled."""
-    exit_pipe, child_end = os.pipe()  # the pipe hangs up when the child exits
-    try:
-        try:
-            pid = _fork_child(attempt)
-        finally:
-            os.close(child_end)
-        if not _detect_stall(pid, exit_pipe):
-            return _wait_for_exit(pid)
-    finally:
-        os.close(exit_pipe)
-    os.kill(pid, signal.SIGKILL)
-    code = _wait_for_exit(pid)
-    return None if code == -signal.SIGKILL else code  # it may have exited just before
+def _run_quietly(attempt: Callable[[], object], _: object) -> None:
+    faulthandler.disable()  # a crash is an expected result
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    limit_time(_TIMEOUT_SECONDS)
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, 1)
+    os.dup2(devnull, 2)
+    logging.disable()  # a handler may write to another file
+    attempt()
 
 
-def _detect_stall(pid: int, exit_pipe: int) -> bool:
-    """Wait until a child exits or stalls. Return True if all of its threads have waited for locks between two polls."""
-    hang_up = select.poll()
-    hang_up.register(exit_pipe, 0)
+def _detect_stall(child: ForkedChild) -> bool:
+    """Wait until a child ends or stalls. Return True if all of its threads have waited for locks between two polls."""
     previous: list[bytes] = []
-    while not hang_up.poll(_POLL_SECONDS * 1000):
-        current = _sample_blocked_threads(pid)
+    while not wait_for_children([child], _POLL_SECONDS):
+        current = _sample_blocked_threads(child.pid)
         if current and current == previous:
             return True
-        # Another process may have inherited the pipe, which then stays open after the child's exit.
-        if os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None:
-            break
         previous = current
     return False
 
@@ -90,27 +89,3 @@ def _is_waiting_for_lock(thread: Path) -> bool:
     channel = thread / "wchan"
     function = channel.read_bytes() if channel.exists() else _UNKNOWN_FUNCTION
     return b"futex" in function or function == _UNKNOWN_FUNCTION
-
-
-def _fork_child(attempt: Callable[[], object]) -> int:
-    parent = os.getpid()
-    pid = os.fork()
-    if pid == 0:
-        code = 1
-        try:
-            die_with_parent(parent)
-            faulthandler.disable()  # a crash is an expected result
-            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-            signal.alarm(_TIMEOUT_SECONDS)
-            devnull = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(devnull, 1)
-            os.dup2(devnull, 2)
-            attempt()
-            code = 0
-        finally:
-            os._exit(code)
-    return pid
-
-
-def _wait_for_exit(pid: int) -> int:
-    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])

@@ -1,6 +1,6 @@
 """Process lifetime helpers: terminate a process with its parent, and describe how a process exited.
 
-Processes that are forked, or started from the main thread, use a parent-death signal. That signal fires when the
+Processes that are forked, or started from a lasting thread, use a parent-death signal. That signal fires when the
 starting thread exits, so a process started from a thread pool watches a pipe that only its parent holds open.
 """
 

@@ -85,7 +85,7 @@ def _measure_load(cell: PartitionedCell) -> PeakMemory:
     activity = f"loading its partition with {cell.devices[1].name}"
     try:
         before = process.receive(activity)
-        peak, gpu_bytes = _poll_peak(process.pipe, process.pid, meter)
+        peak, gpu_bytes = _poll_peak(process.child.pipe, process.child.pid, meter)
         process.receive(activity)
         peak -= before
         return PeakMemory(peak + peak // _HEADROOM_DIVISOR, gpu_bytes)

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import multiprocessing
 import os
 import signal
 import time
+import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Self
 
@@ -45,8 +45,16 @@ from ensemble_runtime.models.engines.registry import ENGINES
 from ensemble_runtime.models.engines.tuning_cache import CACHE_BYTES, TextStore, TuningCache
 from ensemble_runtime.models.members.loader import Model, is_slow_to_warm_up, load_member, preload_modules
 from ensemble_runtime.models.members.validation import check_length
+from ensemble_runtime.util.child_process import (
+    ChildCrashError,
+    ChildProcess,
+    ForkedChild,
+    SpawnedChild,
+    wait_for_children,
+)
+from ensemble_runtime.util.memory_files import create_memory_file
 from ensemble_runtime.util.optional_dependencies import preload
-from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_spawner
+from ensemble_runtime.util.process import crash_hint
 
 logger = logging.getLogger(__name__)
 
@@ -63,27 +71,28 @@ class MeasuringProcess:
     """A process that is set up as a prediction process is, so that its times and its memory are those of serving."""
 
     def __init__(
-        self, member: Member, device: Device, work: Callable[..., None], *arguments: object, can_fork: bool = True
+        self,
+        member: Member,
+        device: Device,
+        work: Callable[..., None],
+        *arguments: object,
+        can_fork: bool = True,
+        descriptors: Sequence[int] = (),
     ) -> None:
-        """Start `work(pipe, *arguments)` in a process that is bound to the device."""
+        """Start `work(pipe, *arguments)` in a process that is bound to the device, and that inherits `descriptors`."""
         self.label = f"member '{member.name}' on {device.name}"
-        is_forked = can_fork and device.kind is DeviceKind.CPU  # CUDA does not survive a fork
-        if is_forked:
+        run = partial(_run_work, self.label, device, REAL_ROWS.tensors, work, arguments)
+        self.child: ChildProcess
+        if can_fork and device.kind is DeviceKind.CPU:  # CUDA does not survive a fork
             import_libraries(member)  # once, for all processes to inherit
-        context: Any = multiprocessing.get_context("fork" if is_forked else "spawn")
-        self.pipe, child_pipe = context.Pipe()
-        self._process = context.Process(
-            target=_run_work, args=(child_pipe, self.label, device, REAL_ROWS.tensors, work, arguments), daemon=True
-        )
-        with stop_opencv_threads():
-            self._process.start()
-        self.pid: int = self._process.pid
-        child_pipe.close()
+            with stop_opencv_threads():
+                self.child = ForkedChild(run)
+        else:
+            self.child = SpawnedChild(run, descriptors=descriptors)
 
     def send(self, command: object) -> None:
         """Send a command. If the process has exited, the next `receive` reports that."""
-        with contextlib.suppress(OSError):
-            self.pipe.send(command)
+        self.child.send(command)
 
     def receive(self, activity: str) -> Any:
         """Wait for the next message.
@@ -91,47 +100,34 @@ class MeasuringProcess:
         Raises:
             EnsembleError: The work failed, or the process exited. OutOfMemoryError if it was killed.
         """
+        subject = f"{self.label}, {activity}: the profiling process"
         try:
-            message = self.pipe.recv()
-        except (EOFError, ConnectionResetError):
-            raise self._explain_exit(f"{self.label}, {activity}") from None
-        if isinstance(message, EnsembleError):
-            raise message
-        return message
+            return self.child.receive()
+        except ChildCrashError as crash:
+            if crash.code == -signal.SIGKILL:
+                raise OutOfMemoryError(f"{subject} was killed, most likely for lack of memory") from None
+            raise ModelInvalidError(f"{subject} {crash}{crash_hint(crash.code)}") from None
 
     def end(self) -> None:
         """Kill the process."""
-        self._process.kill()
-        self._process.join()
-        self.pipe.close()
-
-    def _explain_exit(self, where: str) -> EnsembleError:
-        self._process.join()
-        code = self._process.exitcode or 0
-        if code == -signal.SIGKILL:
-            return OutOfMemoryError(f"{where}: the profiling process was killed, most likely for lack of memory")
-        return ModelInvalidError(f"{where}: the profiling process {describe_exit(code)}{crash_hint(code)}")
+        self.child.end()
 
 
 def wait_for_messages(processes: Collection[MeasuringProcess], seconds: float | None = None) -> list[MeasuringProcess]:
     """Wait until some of the processes have sent a message or exited, and return them; none after `seconds`."""
-    ready = wait([process.pipe for process in processes], seconds)
-    return [process for process in processes if process.pipe in ready]
+    ready = wait_for_children([process.child for process in processes], seconds)
+    return [process for process in processes if process.child in ready]
 
 
 def _run_work(
-    pipe: Connection, label: str, device: Device, rows: Tensors, work: Callable[..., None], arguments: Sequence[object]
+    label: str, device: Device, rows: Tensors, work: Callable[..., None], arguments: Sequence[object], pipe: Connection
 ) -> None:
     os.dup2(2, 1)  # keeps library output out of the records on stdout
-    die_with_spawner()
     REAL_ROWS.tensors = rows  # a spawned process inherits nothing
-    try:
-        with classify_errors(label, EnsembleError):
-            retain_freed_memory()  # as in serving: page faults would make a batch a fifth slower
-            bind(device)
-            work(pipe, *arguments)
-    except EnsembleError as error:
-        pipe.send(error)
+    with classify_errors(label, EnsembleError):
+        retain_freed_memory()  # as in serving: page faults would make a batch a fifth slower
+        bind(device)
+        work(pipe, *arguments)
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,9 +157,10 @@ class ProfilingProcess:
         """Start the process. With several `copies`, it times them both fused and sequentially."""
         self.device = device
         self._name = subject.member.name
-        self._decisions = _SharedString(multiprocessing.RawArray("c", CACHE_BYTES))
-        arguments = subject, device, copies, self._decisions
-        self._start_process = partial(MeasuringProcess, subject.member, device, _run_process, *arguments)
+        self._decisions = _SharedString(create_memory_file("tuning-cache"))
+        weakref.finalize(self, os.close, self._decisions.descriptor)
+        arguments = subject.member, device, _run_process, subject, device, copies, self._decisions
+        self._start_process = partial(MeasuringProcess, *arguments, descriptors=[self._decisions.descriptor])
         self._process = self._start_process()
         self._task: tuple[int, bool, int] | None = None
 
@@ -225,15 +222,15 @@ class ProfilingProcess:
 
 @dataclass(frozen=True, slots=True)
 class _SharedString:
-    """A `TextStore` in a `multiprocessing` array of characters."""
+    """A `TextStore` in a memory file, which outlives a crash of the process that writes it."""
 
-    array: Any
+    descriptor: int
 
     def get(self) -> str:
-        return str(self.array.value.decode())
+        return os.pread(self.descriptor, CACHE_BYTES, 0).partition(b"\0")[0].decode()
 
     def set(self, message: str) -> None:
-        self.array.value = message.encode()
+        os.pwrite(self.descriptor, message.encode() + b"\0", 0)
 
 
 class BackgroundLoad:

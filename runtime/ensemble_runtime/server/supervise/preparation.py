@@ -6,12 +6,9 @@ unchanged transforms. New transform workers and the cells check themselves.
 
 from __future__ import annotations
 
-import os
 import signal
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
-from multiprocessing import Pipe
 from pathlib import Path
 
 from ensemble_runtime.checks.samples import MAX_BYTES, MAX_FILE_BYTES, read_samples
@@ -30,8 +27,9 @@ from ensemble_runtime.server.explanations.background import read_background
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.versions import NEEDS_RESTART
 from ensemble_runtime.server.supervise.download_sidecar import prefetch
-from ensemble_runtime.server.supervise.processes import error_from_exit_code, kill, run_child
+from ensemble_runtime.server.supervise.processes import error_from_exit_code
 from ensemble_runtime.server.supervise.training_versions import add_file_versions
+from ensemble_runtime.util.child_process import ChildCrashError, ForkedChild, limit_time, wait_for_children
 
 
 def fetch_samples(verification: Verification, cache: Path) -> FetchedModel:
@@ -88,29 +86,27 @@ class Preparation:
     ) -> None:
         """`sources` is the result of `list_new_files` for `config`."""
 
-        def main() -> int:
+        def prepare(_: object) -> dict[str, FetchedModel] | tuple[int, str]:
+            # Both signals may reach the whole process group; the supervisor decides.
+            signal.signal(signal.SIGINT, signal.SIG_IGN)
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
             close_sockets()
+            # An error travels as its code, because the supervisor must not import the modules that define some classes.
             try:
                 models = {key: _fetch_file(key, source, config, cache) for key, source in sources.items()}
                 if SAMPLES_KEY in models:
                     _check_kept_steps(arena, config, models)
-                writer.send({name: model.without_lease() for name, model in models.items()})
             except RestartRequiredError as error:
-                writer.send((NEEDS_RESTART, str(error)))
+                return NEEDS_RESTART, str(error)
             except EnsembleError as error:
-                writer.send((error.exit_code, str(error)))
-            return 0
+                return error.exit_code, str(error)
+            return {name: model.without_lease() for name, model in models.items()}
 
         self.uncached = []
         for key, source in sources.items():
             if source.uri.startswith("file://") or not is_available_locally(source, cache):
                 self.uncached.append(key)
-        self._reader, writer = Pipe(duplex=False)
-        parent = os.getpid()
-        self._pid = os.fork()
-        if self._pid == 0:
-            run_child(parent, main)
-        writer.close()
+        self._child = ForkedChild(prepare)
 
     def poll(self) -> dict[str, FetchedModel] | None:
         """Return the new files, or None while the child runs.
@@ -118,25 +114,21 @@ class Preparation:
         Raises:
             EnsembleError: A file is unavailable or has another digest, or a step differs from the samples.
         """
-        if not self._reader.poll():
+        if not wait_for_children([self._child], 0):
             return None
-        with self._reader:
+        with self._child:  # until it has exited, it holds the leases that it inherited
             try:
-                result = self._reader.recv()
-            except (EOFError, OSError):
+                result = self._child.receive()
+            except ChildCrashError:  # the supervisor has usually reaped it, so the cause is unknown
                 message = "the process that downloads and checks the files has died, or exceeded startupTimeoutMs"
                 raise ModelUnavailableError(message) from None
-        with suppress(ChildProcessError):  # the supervisor has already reaped it
-            os.waitpid(self._pid, 0)  # until it has exited, it holds the leases that it inherited
         if isinstance(result, tuple):
             raise rebuild_error(*result)
         return {name: with_lease(model) for name, model in result.items()}
 
     def cancel(self) -> None:
         """End the child, if it still runs."""
-        if not self._reader.closed and not self._reader.poll():
-            kill(self._pid)
-        self._reader.close()
+        self._child.kill()
 
 
 def _fetch_file(key: str, source: ModelSource, config: RuntimeConfig, cache: Path) -> FetchedModel:
@@ -152,9 +144,7 @@ def _fetch_file(key: str, source: ModelSource, config: RuntimeConfig, cache: Pat
 
 
 def _check_kept_steps(arena: Arena, config: RuntimeConfig, new_files: Mapping[str, FetchedModel]) -> None:
-    # The signal's default action also ends code that hangs in a library.
-    signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    signal.setitimer(signal.ITIMER_REAL, config.serving.startup_timeout_ms / 1000)
+    limit_time(config.serving.startup_timeout_ms / 1000)
     hide_gpus()
     limit_threads(1)
     current = arena.versions.read().current

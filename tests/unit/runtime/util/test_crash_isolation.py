@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import signal
 import subprocess
 import threading
 import time
+from pathlib import Path
 
 import pytest
 
+from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util import crash_isolation
 from ensemble_runtime.util.crash_isolation import run_in_child
 
@@ -100,3 +103,29 @@ def test_process_that_the_function_leaves_behind_does_not_delay_the_trial(pipe) 
             os._exit(0)
 
     assert run_in_child(leave_process) == 0
+
+
+def test_pickle_that_the_function_sends_is_never_loaded(tmp_path: Path) -> None:
+    """The function may parse a model file that is not allowed to run code."""
+
+    class CreateFolder:
+        def __reduce__(self):
+            return os.mkdir, (tmp_path / "loaded",)
+
+    def send_pickle() -> None:
+        frame = inspect.currentframe()
+        while "pipe" not in frame.f_locals:
+            frame = frame.f_back
+        frame.f_locals["pipe"].send(CreateFolder())
+        (tmp_path / "sent").touch()
+
+    run_in_child(send_pickle)
+
+    assert [path.name for path in tmp_path.iterdir()] == ["sent"]
+
+
+def test_error_with_a_long_message_fails_the_trial() -> None:
+    def fail() -> None:
+        raise ModelInvalidError("x" * 2**22)
+
+    assert run_in_child(fail) > 0

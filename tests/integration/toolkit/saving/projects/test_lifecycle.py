@@ -92,7 +92,7 @@ def test_retraining_changes_only_its_files_and_switches_in_place(tmp_path, monke
     [
         ("def score(record): ...", "infer has no `predict`; its functions: score"),
         ("import missing_library", r"No module named 'missing_library' \(in infer.py, line 1\)"),
-        ("import os\nos.abort()", "was ended by SIGABRT"),
+        ("import os\nos.abort()", "was killed by signal 6"),
     ],
 )
 def test_project_that_cannot_run_names_the_cause_and_writes_nothing(tmp_path, source, cause):

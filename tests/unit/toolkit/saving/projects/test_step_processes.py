@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from ensemblectl.saving.errors import ReproductionError
 from ensemblectl.saving.project.build import describe_failure_with_members
 from ensemblectl.saving.project.processes import CrashError, run_step
 
@@ -12,7 +13,7 @@ from ensemblectl.saving.project.processes import CrashError, run_step
 def test_crash_shows_its_traceback_although_the_project_has_replaced_stderr() -> None:
     code = "import io, sys; print('loading', file=sys.stderr); sys.stderr = io.StringIO(); raise KeyError('fold')"
 
-    with pytest.raises(CrashError, match=r"(?s)exited with 1.*loading.*KeyError: 'fold'"):
+    with pytest.raises(CrashError, match=r"(?s)exited with code 1.*loading.*KeyError: 'fold'"):
         run_step(exec, code)
 
 
@@ -39,3 +40,9 @@ def test_report_keeps_the_cause_of_a_crash_with_members(crash: str, cause: str) 
         run_step(exec, code)
 
     assert describe_failure_with_members(failure.value).endswith(cause)
+
+
+@pytest.mark.lengthy
+def test_error_keeps_the_class_that_decides_about_a_second_attempt() -> None:
+    with pytest.raises(ReproductionError, match="differs"):
+        run_step(exec, f"from {ReproductionError.__module__} import *; raise ReproductionError('differs')")
