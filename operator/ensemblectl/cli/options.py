@@ -1,31 +1,26 @@
-"""Arguments, options and value parsers of the commands. Imported for `--help`, so it must stay light."""
+"""The options that several commands share, and their parsers. Imported for `--help`, so it must stay light."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
-from enum import StrEnum
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from ensemble_runtime.errors import ManifestError
-from ensemblectl.cli.output import OutputFormat
+from ensemblectl.cli.output import OutputFormat, check_html_path
 from ensemblectl.util.choices import PixelRange
 
-_MAX_IMAGE_SIZE = 8192
+if TYPE_CHECKING:
+    from ensemblectl.clients.gateway.explanations import ExplanationTarget
+    from ensemblectl.data.inputs import DataOptions
+    from ensemblectl.data.sample import SampleFile
+
 
 # The groups of options that several commands have in `--help`.
 DATA_PANEL = "Reading the data"
 OUTPUTS_PANEL = "Outputs"
-
-
-class PartitionGoal(StrEnum):
-    """Mirror of `config.PartitionObjective`, which is too slow to import for `--help`."""
-
-    LATENCY = "Latency"
-    MEMORY = "Memory"
 
 
 ManifestArgument = Annotated[
@@ -121,44 +116,6 @@ NamespaceOption = Annotated[
 ContextOption = Annotated[str | None, typer.Option(help="Kubeconfig context. Default: the current context.")]
 
 
-def parse_device_changes(text: str) -> dict[str, int]:
-    """Parse `devices=+2xA100,-1xT4` into a count per device type."""
-    matches = [re.fullmatch(r"([+-]\d{1,4})x(\S+)", part) for part in text.removeprefix("devices=").split(",") if part]
-    if text and (not text.startswith("devices=") or not matches or not all(matches)):
-        raise typer.BadParameter(f"got '{text}', expected e.g. devices=+2xA100,-1xT4", param_hint="--what-if")
-    return {match[2]: int(match[1]) for match in matches if match}
-
-
-def parse_image_size(text: str) -> int:
-    """Parse the height and width of images; `any` gives -1."""
-    if text.lower() == "any":
-        return -1
-    if not re.fullmatch(r"\d{1,4}", text) or not 1 <= int(text) <= _MAX_IMAGE_SIZE:
-        raise typer.BadParameter(f"got '{text}', expected 1 to {_MAX_IMAGE_SIZE}, or any", param_hint="--image")
-    return int(text)
-
-
-def parse_assignments(option: str, texts: Sequence[str]) -> dict[str, str]:
-    """Parse the values of a repeated `[NAME=]VALUE` option; a value without a name has the key ""."""
-    values: dict[str, str] = {}
-    for text in texts:
-        match = re.fullmatch(r"(?:([^=,]+)(?<!:axis)=)?(.+)", text.strip(), re.DOTALL)
-        name = (match[1] or "").strip() if match else ""
-        if match is None or name in values:
-            raise typer.BadParameter(f"got '{text}', expected at most one value for each name", param_hint=option)
-        values[name] = match[2].strip()
-    return values
-
-
-def parse_name_lists(option: str, texts: Sequence[str]) -> dict[str, tuple[str, ...]]:
-    """Parse the values of a repeated `[MEMBER=]A,B,...` option."""
-    lists = {key: tuple(map(str.strip, text.split(","))) for key, text in parse_assignments(option, texts).items()}
-    for names in lists.values():
-        if not all(names) or len(set(names)) < len(names):
-            raise typer.BadParameter(f"got '{','.join(names)}', expected distinct names", param_hint=option)
-    return lists
-
-
 def parse_shapes(texts: Sequence[str]) -> dict[str, tuple[int, ...]]:
     """Parse values such as `x=1,64,256` into a shape per input.
 
@@ -173,3 +130,65 @@ def parse_shapes(texts: Sequence[str]) -> dict[str, tuple[int, ...]]:
         except ValueError:
             raise ManifestError(f"--shape: got '{text}', expected e.g. x=1,64,256") from None
     return shapes
+
+
+def html_option(subject: str) -> Any:
+    """Declare `--html` for a command that reports on `subject`."""
+    return typer.Option(callback=check_html_path, help=f"Also write the {subject} as an HTML report with charts.")
+
+
+def shape_option(text: str, alias: str, panel: str | None = None) -> Any:
+    """Declare `--shape`, whose values `parse_shapes` reads."""
+    return typer.Option("--shape", alias, metavar="INPUT=N,N", help=text, rich_help_panel=panel)
+
+
+def parse_sample_options(
+    data: Path | None,
+    columns: str,
+    decimal: str | None,
+    encoding: str | None,
+    pixels: PixelRange | None,
+    *,
+    resize: bool,
+) -> SampleFile | None:
+    """Return the file of `--data` with the options that describe it, or None if there is none."""
+    if data is None:
+        if any((columns, decimal, encoding, pixels, resize)):
+            raise typer.BadParameter("is required by the options that describe a data file", param_hint="--data")
+        return None
+    from ensemblectl.data.sample import SampleFile
+
+    return SampleFile(data, parse_data_options(columns, decimal, encoding, pixels, resize=resize))
+
+
+def parse_data_options(
+    columns: str, decimal: str | None, encoding: str | None, pixels: PixelRange | None, *, resize: bool
+) -> DataOptions:
+    """Validate and collect the options that describe a data file."""
+    from ensemblectl.data.files import TextFormat
+    from ensemblectl.data.inputs import DataOptions
+
+    if decimal not in (None, ".", ","):
+        raise typer.BadParameter(f"got '{decimal}', expected . or ,", param_hint="--decimal")
+    chosen = tuple(name.strip() for name in columns.split(",") if name.strip())
+    return DataOptions(chosen, TextFormat(encoding, decimal), pixels, resize)
+
+
+def parse_explanation_options(explain: bool, output: str | None, class_name: str | None) -> ExplanationTarget | None:
+    """Return what to explain, or None if no option requests an explanation."""
+    from ensemblectl.clients.gateway.explanations import ExplanationTarget
+
+    is_requested = explain or output is not None or class_name is not None
+    return ExplanationTarget(output, class_name) if is_requested else None
+
+
+def select_environment(manifest: Path | None, training_env: bool) -> None:
+    """Apply --training-env, before any process of the runtime starts."""
+    if not training_env:
+        return
+    if manifest is None:
+        raise typer.BadParameter("needs a manifest", param_hint="--training-env")
+    from ensemblectl.running.local.training.selection import list_trained_models, use_training_environment
+    from ensemblectl.util.manifests.files import read_manifest
+
+    use_training_environment(list_trained_models(read_manifest(manifest, to_evaluate=True).ensemble.spec))

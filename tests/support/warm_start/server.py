@@ -27,13 +27,21 @@ _RUNTIME = (
     "ensemble_runtime.models.backends.onnx.model",
     "numpy.random",
 )
-_COMMANDS = ("evaluate", "optimize", "plan", "predict", "score", "up", "verify")
+_COMMANDS = (
+    "ensemblectl.checking.evaluate.ensemble",
+    "ensemblectl.checking.optimize.run",
+    "ensemblectl.running.local.plan_selection",
+    "ensemblectl.running.predict.run",
+    "ensemblectl.running.score.run",
+    "ensemblectl.running.up.foreground",
+    "ensemblectl.checking.verify.run",
+)
 MODULES = {
     "runtime": _RUNTIME,
     "operator": ("ensemble_operator.controller.main",),
     "toolkit": (
         *_RUNTIME,
-        *(f"ensemblectl.cli.commands.{command}" for command in _COMMANDS),
+        *_COMMANDS,
         *("ensemblectl.cli.main", "ensemblectl.importing.init.generate", "ensemblectl.importing.describe.models"),
         *(
             "ensemblectl.checking.verify.references.check",

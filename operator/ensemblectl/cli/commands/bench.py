@@ -1,20 +1,44 @@
-"""`ensemblectl bench`."""
+"""`ensemblectl bench`, which runs a load test."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Annotated
 
-from rich.console import Group, RenderableType
+import typer
 
-from ensemble_runtime.util.formatting import format_number
+from ensemblectl.cli.options import AddressArgument, OutputOption, PortOption
 from ensemblectl.cli.output import OutputFormat, emit
-from ensemblectl.clients.gateway.load_generator import Load
-from ensemblectl.clients.gateway.server import ServedModel, resolve_server
-from ensemblectl.running.local.benchmark import benchmark_server
-from ensemblectl.util.messages import format_duration
-from ensemblectl.util.reports.terminal import titled_table
+
+
+def bench(
+    address: AddressArgument,
+    port: PortOption = 8000,
+    connections: Annotated[
+        int, typer.Option("--connections", "-c", min=1, max=4096, help="Concurrent connections.")
+    ] = 16,
+    rows: Annotated[int, typer.Option("--rows", "-r", min=1, max=65_536, help="Rows per request.")] = 1,
+    seconds: Annotated[
+        float, typer.Option("--seconds", "-s", min=0.1, max=3600, help="Duration of the measurement.")
+    ] = 5.0,
+    data: Annotated[
+        Path | None, typer.Option(help="Rows or files of which the first few are sent in turn. Default: random rows.")
+    ] = None,
+    output: OutputOption = OutputFormat.TABLE,
+) -> None:
+    """Run a load test against a running ensemble, and report throughput and latency.
+
+    Each connection sends its next request after the previous response. A warm-up of a fifth of the
+    duration comes first. The load generator competes for CPU with a server on the same machine, so compare only results
+    with the same machine, connections and rows.
+
+    [bold]Examples[/]
+
+        ensemblectl bench http://127.0.0.1:8000
+
+        ensemblectl bench http://127.0.0.1:8000 -c 8 -r 64 -s 10 -o json
+    """
+    run_bench(address, port, connections=connections, rows=rows, seconds=seconds, data=data, output=output)
 
 
 def run_bench(
@@ -25,30 +49,10 @@ def run_bench(
     Raises:
         EnsembleError: The server is unreachable or returned an error.
     """
+    from ensemblectl.clients.gateway.load_generator import Load
+    from ensemblectl.clients.gateway.server import resolve_server
+    from ensemblectl.running.local.benchmark import benchmark_server, render_benchmark
+
     server = resolve_server(address, port)
     document = benchmark_server(server, Load(connections, rows, seconds), data)
-    emit(output, document, lambda: _render(server, document))
-
-
-def _render(server: ServedModel, result: Mapping[str, Any]) -> RenderableType:
-    rows = [
-        ["requests/s", format_number(result["requestsPerSecond"])],
-        ["rows/s", format_number(result["rowsPerSecond"])],
-        *([f"{name} latency", format_duration(ms / 1000)] for name, ms in result["latencyMs"].items()),
-        ["requests", format_number(result["requests"])],
-    ]
-    if result["refused"]:
-        rows.append(["rejected (503) and retried", format_number(result["refused"])])
-    if predicted := server.predicted_rows_per_second:
-        share = f"{result['rowsPerSecond'] / predicted:.0%} of {format_number(predicted)} rows/s"
-        rows.append(["share of predicted throughput", share])
-    if "membersPerRow" in result:
-        planned = f", planned {server.predicted_members_per_row:.2f}" if server.predicted_members_per_row else ""
-        rows.append(["members per row", f"{result['membersPerRow']:.2f}{planned}"])
-    table = titled_table(f"Load test of '{server.model}'", ["", ""], rows)
-    in_flight = result["connections"] * result["rowsPerRequest"]
-    caveat = (
-        f"The predicted throughput assumes full batches, but only {in_flight} row(s) were in flight. "
-        "Increase --rows to approach it."
-    )
-    return Group(table, caveat) if predicted else table
+    emit(output, document, lambda: render_benchmark(server, document))

@@ -1,22 +1,68 @@
-"""`ensemblectl profile`."""
+"""`ensemblectl profile`, which measures the members on the local devices."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
-from rich.console import Group, RenderableType
+import typer
 
-from ensemble_operator.manifests.transforms import find_transform_profile
-from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.table import MIB
-from ensemble_runtime.util.formatting import format_number
+from ensemblectl.cli.options import (
+    ColumnsOption,
+    DecimalOption,
+    EncodingOption,
+    ManifestArgument,
+    OutputOption,
+    PixelsOption,
+    ProfilesOption,
+    ResizeOption,
+    SampleOption,
+    TrainingEnvOption,
+    parse_sample_options,
+    select_environment,
+)
 from ensemblectl.cli.output import OutputFormat, emit
-from ensemblectl.data.sample import SampleFile
-from ensemblectl.running.local.planning import PlanningInput, advise_real_rows, prepare_planning, with_interference
-from ensemblectl.running.local.profile_documents import build_profile_document, list_member_profiles
-from ensemblectl.util.messages import format_duration
-from ensemblectl.util.reports.terminal import titled_table
+
+if TYPE_CHECKING:
+    from ensemblectl.data.sample import SampleFile
+
+
+def profile(
+    file: ManifestArgument,
+    profiles: ProfilesOption = None,
+    refresh: Annotated[bool, typer.Option("--refresh", help="Ignore cached profiles and measure again.")] = False,
+    pairs: Annotated[
+        bool,
+        typer.Option("--pairs", "--interference", help="Also measure the interference of members that share a device."),
+    ] = False,
+    data: SampleOption = None,
+    columns: ColumnsOption = "",
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
+    pixels: PixelsOption = None,
+    resize: ResizeOption = False,
+    output: OutputOption = OutputFormat.TABLE,
+    training_env: TrainingEnvOption = False,
+) -> None:
+    """Measure each member's latency and memory for every local device type and batch size.
+
+    Results are cached under ~/.cache/ensembles (or $XDG_CACHE_HOME) and used by `plan` and `up`. JSON and YAML output
+    consists of ModelProfile documents, which you can edit, add to a manifest or pass to --profiles.
+
+    [bold]Examples[/]
+
+        ensemblectl profile ensemble.yaml
+
+        ensemblectl profile ensemble.yaml --data rows.csv
+
+        ensemblectl profile ensemble.yaml --pairs
+
+        ensemblectl profile ensemble.yaml --refresh -o yaml > profiles.yaml
+    """
+    sample = parse_sample_options(data, columns, decimal, encoding, pixels, resize=resize)
+    select_environment(file, training_env)
+    show_profiles(file, profiles or [], refresh=refresh, pairs=pairs, data=sample, output=output)
 
 
 def show_profiles(
@@ -39,6 +85,17 @@ def show_profiles(
     Raises:
         EnsembleError: The manifest, a model or a device is invalid or missing, or profiling failed.
     """
+    from rich.console import Group
+
+    from ensemble_operator.manifests.transforms import find_transform_profile
+    from ensemblectl.running.local.planning import advise_real_rows, prepare_planning, with_interference
+    from ensemblectl.running.local.profile_report import (
+        build_profile_document,
+        list_member_profiles,
+        render_member_profiles,
+        render_transform_profile,
+    )
+
     prepared = prepare_planning(file, profiles, refresh=refresh, data=data)
     advise_real_rows(prepared)
     if pairs:
@@ -48,46 +105,8 @@ def show_profiles(
     transforms = find_transform_profile(prepared.ensemble.spec, prepared.profiles)
     if transforms is not None:
         documents.append(build_profile_document(f"transforms-{transforms.digest[:12]}", transforms, prepared))
-    emit(output, documents, lambda: Group(*_render(prepared, known), *_render_transforms(transforms)))
-
-
-def _render_transforms(profile: Profile | None) -> Iterator[RenderableType]:
-    if profile is None or profile.transform is None:
-        return
-    facts = profile.transform
-    if facts.rows is None:
-        yield f"The transforms are not profiled, as {facts.item}; pass --data."
-        return
-    rows = []
-    for point in profile.points:
-        figures = (facts.rows, point.memory_bytes / MIB)
-        rows.append(
-            [str(point.batch_size), format_duration(point.seconds / point.batch_size), *map(format_number, figures)]
-        )
-    columns = ["batch size", "CPU time per item", "rows per item", "MiB"]
-    yield titled_table("Transforms", columns, rows, left=0)
-    yield f"measured on {facts.item}"
-
-
-def _render(prepared: PlanningInput, known: Sequence[tuple[str, Profile]]) -> Iterator[RenderableType]:
-    columns = ["member", "device type", "batch size", "time per batch", "rows/s", "MiB"]
-    if any(point.further_seconds for _, profile in known for point in profile.points):
-        columns.append("time per fused member")
-    rows = [[name, p.device_type, *_format_point(point)][: len(columns)] for name, p in known for point in p.points]
-    yield titled_table(f"What the members of '{prepared.ensemble.metadata.name}' cost", columns, rows, left=2)
-    if engines := [f"{name} on {profile.device_type}: {profile.engine}" for name, profile in known if profile.engine]:
-        yield f"engines: {'; '.join(engines)}"
-    names = {digest: name for name, digest in prepared.digests.items()}
-    pairs = [
-        [names.get(one, one[:12]), names.get(other, other[:12]), device_type, f"{factor:.2f}"]
-        for (device_type, one, other), factor in prepared.profiles.interference.items()
-    ]
-    if pairs:
-        title = "Rate side by side over rate one after the other"
-        yield titled_table(title, ["member", "beside", "device type", "factor"], pairs, left=3)
-
-
-def _format_point(point: Point) -> list[str]:
-    figures = (point.batch_size / point.device_seconds, point.memory_bytes / MIB)
-    further = format_duration(point.further_seconds) if point.further_seconds else ""
-    return [str(point.batch_size), format_duration(point.whole_seconds), *map(format_number, figures), further]
+    emit(
+        output,
+        documents,
+        lambda: Group(*render_member_profiles(prepared, known), *render_transform_profile(transforms)),
+    )

@@ -1,95 +1,104 @@
-"""`ensemblectl push`."""
+"""`ensemblectl push`, which uploads an ensemble's files, and prints its manifest for a cluster."""
 
 from __future__ import annotations
 
-import json
-import os
-import sys
-import tempfile
-from collections.abc import Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
 import typer
-from pydantic import TypeAdapter, ValidationError
-from rich.filesize import decimal
 
-from ensemble_operator.api.contradiction import Path as FieldPath
-from ensemble_operator.api.document import spell
-from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.api.placement import Image
-from ensemble_operator.manifests.objects import Object
-from ensemble_runtime.config.base import ObjectName
-from ensemblectl.cluster.push.cluster_manifest import (
-    check_required_variables,
-    format_documents,
-    get_field,
-    list_resources,
-    remove_local_settings,
-    set_secret,
-)
-from ensemblectl.cluster.push.destination import parse_destination, upload_bundles, warn_if_password_expires
-from ensemblectl.cluster.push.files import DATA_FIELDS, SAMPLES_FIELD, Bundle, collect_bundles, find_sources
-from ensemblectl.cluster.push.images.builder import parse_reference
-from ensemblectl.cluster.push.images.selection import ImageOptions, export_context, pin_environment
-from ensemblectl.cluster.push.samples import reduce_samples
-from ensemblectl.cluster.push.volumes import place_writes
-from ensemblectl.util.manifests.files import read_text
-from ensemblectl.util.messages import format_names, note, warn
+from ensemblectl.cli.options import ManifestArgument
+from ensemblectl.util.choices import ImageBuilder, ImagePlatform, ImageVariant
 
-_MAX_ANNOTATION_BYTES = 2**18
-"""Client-side `kubectl apply` copies an object into an annotation, which Kubernetes limits to this size."""
+if TYPE_CHECKING:
+    from ensemblectl.cluster.push.images.selection import ImageOptions
+
+_IMAGE = "Runtime image"
 
 
-def push_ensemble(
-    file: Path, destination: str, images: ImageOptions, *, secret: str | None, dry_run: bool, discards_writes: bool
+def push(
+    file: ManifestArgument,
+    destination: Annotated[
+        str,
+        typer.Argument(
+            metavar="DESTINATION", help="A folder in s3://, gs:// or az://, or a repository as oci://HOST/REPOSITORY."
+        ),
+    ],
+    secret: Annotated[
+        str | None, typer.Option(metavar="NAME", help="The Secret with which pods download from the destination.")
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="List the files, and upload nothing.")] = False,
+    discard_writes: Annotated[
+        bool, typer.Option("--discard-writes", help="Accept that files which saved functions write end with their pod.")
+    ] = False,
+    build_image: Annotated[
+        str | None,
+        typer.Option(
+            metavar="REF",
+            help="Build an image with the versions of training, check it, and push it to this repository.",
+            rich_help_panel=_IMAGE,
+        ),
+    ] = None,
+    image: Annotated[
+        str | None, typer.Option(metavar="REF", help="Serve with this existing image.", rich_help_panel=_IMAGE)
+    ] = None,
+    build_context: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR", help="Only write the image's build context, and upload nothing.", rich_help_panel=_IMAGE
+        ),
+    ] = None,
+    builder: Annotated[
+        ImageBuilder | None,
+        typer.Option(help="The program that builds the image. Default: the first that works.", rich_help_panel=_IMAGE),
+    ] = None,
+    base_image: Annotated[
+        str | None,
+        typer.Option(
+            metavar="REF",
+            help="A Debian-based image with the needed Python. Default: Docker Hub's python.",
+            rich_help_panel=_IMAGE,
+        ),
+    ] = None,
+    platform: Annotated[
+        ImagePlatform | None,
+        typer.Option(help="The platform of the cluster's nodes. Default: linux/amd64.", rich_help_panel=_IMAGE),
+    ] = None,
+    variant: Annotated[
+        ImageVariant | None,
+        typer.Option(
+            help="The runtime image whose packages to include, or that --image is like. Default: from the pins.",
+            rich_help_panel=_IMAGE,
+        ),
+    ] = None,
 ) -> None:
-    """Upload the local files of a manifest, and only then print the manifest for a cluster.
+    """Upload the local files of an ensemble, and print its manifest for a cluster.
 
-    Raises:
-        EnsembleError: The manifest does not suit a cluster, a file is missing or has changed, or an upload failed.
+    Files are stored by digest and never overwritten, so earlier revisions keep working. The local manifest is not
+    changed. After a failure, run the same command again.
+
+    [bold]Examples[/]
+
+        ensemblectl push ensemble.yaml s3://models/churn --secret reader | kubectl apply -f -
+
+        ensemblectl push ensemble.yaml oci://registry.example.com/models/churn > deploy/churn.yaml
     """
+    from ensemblectl.cluster.push.images.selection import ImageOptions
+    from ensemblectl.cluster.push.run import push_ensemble
+
+    images = ImageOptions(image, build_image, build_context, builder, base_image, platform, variant)
     destination = _check_arguments(destination, secret)
     _check_image_options(images, dry_run=dry_run)
-    text, _ = read_text(file)
-    manifest = load_manifest(text, folder=str(file.resolve().parent), source=str(file))
-    spec = manifest.ensemble.spec
-    resources = list_resources(text, manifest)
-    document = next(resource for resource in resources if resource["kind"] == "InferenceEnsemble")
-
-    remove_local_settings(document)
-    if images.build_context is None:
-        check_required_variables(spec)
-    if secret is not None:
-        set_secret(document, spec, destination, secret)
-    bundles = collect_bundles(spec)
-    if images.build_context is not None:
-        export_context(spec, destination, images, images.build_context)
-        return
-    has_own_image = any((images.image, images.base_image, spec.placement.image))
-    place_writes(document, spec, discards_writes=discards_writes, has_own_image=has_own_image)
-    remote_fields = [spell(field) for field, _ in find_sources(spec) if field not in bundles]
-    if remote_fields:
-        note(f"these files are remote, and stay where they are: {format_names(remote_fields)}")
-    if bundles:
-        warn_if_password_expires(destination, has_secret=secret is not None)
-    if dry_run:
-        _list_files(bundles)
-    pin_environment(document, spec, destination, images, bundles, dry_run=dry_run)
-    if dry_run:
-        return
-
-    with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder:
-        if SAMPLES_FIELD in bundles:
-            bundles[SAMPLES_FIELD] = reduce_samples(spec, bundles[SAMPLES_FIELD], Path(folder))
-        uris = upload_bundles(bundles.values(), destination)
-    for field, bundle in bundles.items():
-        get_field(document, field).update(uri=uris[bundle], sha256=bundle.sha256)
-    _print_advice(document, bundles, destination)
-    sys.stdout.write(format_documents(resources))
+    push_ensemble(file, destination, images, secret=secret, dry_run=dry_run, discards_writes=discard_writes)
 
 
 def _check_arguments(destination: str, secret: str | None) -> str:
     """Validate the arguments, and return the normalized destination."""
+    from pydantic import TypeAdapter, ValidationError
+
+    from ensemble_runtime.config.base import ObjectName
+    from ensemblectl.cluster.push.destination import parse_destination
+
     try:
         TypeAdapter(ObjectName | None).validate_python(secret)
     except ValidationError:
@@ -116,6 +125,11 @@ def _check_image_options(images: ImageOptions, *, dry_run: bool) -> None:
 
 
 def _check_references(images: ImageOptions) -> None:
+    from pydantic import TypeAdapter, ValidationError
+
+    from ensemble_operator.api.placement import Image
+    from ensemblectl.cluster.push.images.builder import parse_reference
+
     for option, reference in (("--image", images.image), ("--base-image", images.base_image)):
         try:
             TypeAdapter(Image | None).validate_python(reference)
@@ -126,22 +140,3 @@ def _check_references(images: ImageOptions) -> None:
             parse_reference(images.build_image)
         except ValueError as error:
             raise typer.BadParameter(str(error), param_hint="--build-image") from None
-
-
-def _list_files(bundles: Mapping[FieldPath, Bundle]) -> None:
-    width = max((len(spell(field)) for field in bundles), default=0)
-    for field, bundle in bundles.items():
-        remark = "  (samples: contains your data)" if field in DATA_FIELDS else ""
-        for file in bundle.files:
-            typer.echo(f"{spell(field):<{width}}  {decimal(file.size):>10}  {os.path.relpath(file.path)}{remark}")
-    note("dry run: nothing was uploaded")
-
-
-def _print_advice(document: Object, bundles: Mapping[FieldPath, Bundle], destination: str) -> None:
-    for field in filter(bundles.__contains__, DATA_FIELDS):
-        note(f"{bundles[field].files[0].name} contains rows of your data; restrict access to the destination")
-    if any("secretName" not in get_field(document, field) for field in bundles):
-        access = "public access" if destination.startswith("oci://") else "a workload identity or public access"
-        note(f"without --secret, pods need {access} to download the files")
-    if len(json.dumps(document)) > _MAX_ANNOTATION_BYTES:
-        warn("the manifest is too large for client-side apply; use `kubectl apply --server-side`")

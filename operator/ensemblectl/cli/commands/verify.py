@@ -1,22 +1,134 @@
-"""`ensemblectl verify`."""
+"""`ensemblectl verify`, which compares the served predictions with a reference."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
 
 from ensemble_runtime.errors import UnverifiedError, VerificationError
-from ensemblectl.checking.verify.rendering import render_report
-from ensemblectl.checking.verify.run import VerifyOptions, verify_manifest, verify_saved_manifest, verify_server
-from ensemblectl.checking.verify.samples import store_samples
-from ensemblectl.checking.verify.saved import SavedResults
+from ensemblectl.cli.options import (
+    DATA_PANEL,
+    ColumnsOption,
+    DecimalOption,
+    EncodingOption,
+    OutputOption,
+    PixelsOption,
+    ResizeOption,
+    TrainingEnvOption,
+    VerboseOption,
+    parse_data_options,
+    select_environment,
+)
 from ensemblectl.cli.output import OutputFormat, emit
 from ensemblectl.util.messages import note, summarize_messages, warn
+
+if TYPE_CHECKING:
+    from ensemblectl.checking.verify.run import VerifyOptions
+    from ensemblectl.checking.verify.saved import SavedResults
+
+
+def verify(
+    address: Annotated[
+        str, typer.Argument(metavar="FILE|URL", help="The manifest, or with --expected the URL of a running ensemble.")
+    ],
+    data: Annotated[
+        Path | None, typer.Option(help="Typical rows, in any format of `predict`. An ensemble from `save` has its own.")
+    ] = None,
+    expected: Annotated[
+        str | None,
+        typer.Option(
+            metavar="PATH|URL",
+            help="Your own predictions, in any form of `predict --save`, or a running ensemble.",
+        ),
+    ] = None,
+    write: Annotated[
+        bool,
+        typer.Option("--write", help="Store a few rows beside the manifest, with which every replica checks itself."),
+    ] = False,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Fail if anything is unverified or guessed, unless --expected covers it.")
+    ] = False,
+    allow_pickle: Annotated[
+        bool,
+        typer.Option("--allow-pickle", help="Compare a YOLO export with the .pt file beside it, which can run code."),
+    ] = False,
+    max_rows: Annotated[
+        int,
+        typer.Option(
+            min=1,
+            max=1_000_000,
+            help="Verify a random sample of this size if there are more rows.",
+            rich_help_panel=DATA_PANEL,
+        ),
+    ] = 1000,
+    tolerance: Annotated[
+        float | None,
+        typer.Option(min=0, max=1, help="The largest difference that is no mismatch. Default: by precision."),
+    ] = None,
+    labels: Annotated[
+        str | None,
+        typer.Option(
+            metavar="COLUMN", help="The target column of --data, which is not an input.", rich_help_panel=DATA_PANEL
+        ),
+    ] = None,
+    columns: ColumnsOption = "",
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
+    pixels: PixelsOption = None,
+    resize: ResizeOption = False,
+    output: OutputOption = OutputFormat.TABLE,
+    training_env: TrainingEnvOption = False,
+    verbose: VerboseOption = False,
+) -> None:
+    """Compare the served predictions with your own, and with those of each member's library.
+
+    Serves the ensemble on this machine, and runs the same rows through pandas and `predict_proba`, or through
+    transformers. Only --expected or the results of `save` verify the whole ensemble, and they outrank the libraries. A
+    mismatch makes the exit code 79. If a library cannot run, the exit code is 80.
+
+    [bold]Examples[/]
+
+        ensemblectl verify ensemble.yaml --data rows.csv
+
+        ensemblectl verify ensemble.yaml --data rows.csv --write
+
+        ensemblectl verify http://127.0.0.1:8000 --data rows.csv --expected notebook.csv
+    """
+    from ensemblectl.checking.verify.rows import RowSource
+    from ensemblectl.checking.verify.run import VerifyOptions
+    from ensemblectl.checking.verify.saved import read_saved_results
+    from ensemblectl.util.manifests.files import read_manifest
+
+    is_url = "://" in address
+    if data is None:
+        needs_data = is_url or expected is not None or write or not Path(address).is_file()
+        saved = None
+        if not needs_data:
+            select_environment(Path(address), training_env)
+            saved = read_saved_results(read_manifest(Path(address)).ensemble.spec)
+        if saved is None:
+            raise typer.BadParameter("is required, except to check the results that `save` stored", param_hint="--data")
+        show_saved_verification(Path(address), saved, tolerance, output, strict=strict, verbose=verbose)
+        return
+    if is_url and expected is None:
+        raise typer.BadParameter("is required with a URL, which gives no access to the models", param_hint="--expected")
+    if is_url and write:
+        raise typer.BadParameter("needs a manifest, and not a URL", param_hint="--write")
+    source = RowSource(data, parse_data_options(columns, decimal, encoding, pixels, resize=resize), max_rows, labels)
+    select_environment(None if is_url else Path(address), training_env)
+    options = VerifyOptions(source, expected, tolerance, write, strict, allow_pickle)
+    show_verification(address, options, output, verbose=verbose)
 
 
 def show_saved_verification(
     file: Path, saved: SavedResults, tolerance: float | None, output: OutputFormat, *, strict: bool, verbose: bool
 ) -> None:
     """Compare a manifest from `save` with its stored results, and print the report; see `show_verification`."""
+    from ensemblectl.checking.verify.rendering import render_report
+    from ensemblectl.checking.verify.run import verify_saved_manifest
+
     with summarize_messages(f"verifying {file}", verbose=verbose):
         report = verify_saved_manifest(file, saved, tolerance).report
     emit(output, report.to_document(), lambda: render_report(report, verbose=verbose))
@@ -35,6 +147,10 @@ def show_verification(address: str, options: VerifyOptions, output: OutputFormat
         UnverifiedError: A reference cannot run, or with `strict` something is unverified.
         EnsembleError: The manifest or the data is invalid, the ensemble does not start, or a request failed.
     """
+    from ensemblectl.checking.verify.rendering import render_report
+    from ensemblectl.checking.verify.run import verify_manifest, verify_server
+    from ensemblectl.checking.verify.samples import store_samples
+
     is_url = "://" in address
     with summarize_messages(f"verifying {'the running ensemble' if is_url else address}", verbose=verbose):
         verification = verify_server(address, options) if is_url else verify_manifest(Path(address), options)

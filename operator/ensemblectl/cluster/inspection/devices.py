@@ -8,6 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from rich.console import Group, RenderableType
+
 from ensemble_operator.inventory.builder import build_inventory
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_platforms import explain_unsupported_gpu
@@ -25,6 +27,7 @@ from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.gpu_support import BUILDS, FRAMEWORKS
 from ensemblectl.clients.cluster import Cluster, KubeObject, get_status
 from ensemblectl.errors import ServerRefusedError
+from ensemblectl.util.reports.terminal import titled_table
 
 Holders = dict[tuple[str, str], str]
 """(node, device) -> namespace/name of the ensemble that holds it. For a shared GPU, the name is `*`."""
@@ -168,3 +171,37 @@ def _device_document(device: Device, holders: Holders, shares: list[dict[str, An
         "heldBy": holders.get((device.node, device.name)),
         **(usage if shares else {}),
     }
+
+
+def render_inventory(snapshot: Inventory, holders: Holders, documents: list[dict[str, Any]]) -> RenderableType:
+    """Return the table of the nodes, their notes, and a table for each shared GPU."""
+    columns = ["node", "state", "from", "type", "held by", "devices", "free", "MiB each", "cores", "MiB"]
+    rows = [row for node in snapshot.nodes for row in _node_rows(node, holders)]
+    notes = [f"{node['name']}: {note}" for node in documents for note in node["notes"]]
+    total = sum(len(node.devices) for node in snapshot.nodes)
+    held = sum((d.node, d.name) in holders for node in snapshot.nodes for d in node.devices)
+    title = f"{len(snapshot.nodes)} nodes, {total} GPUs, {total - held} of them free for ensembles"
+    shared = [_render_shares(node["name"], gpu) for node in documents for gpu in node["devices"] if "shares" in gpu]
+    return Group(titled_table(title, columns, rows, left=5), *notes, *shared)
+
+
+def _render_shares(node: str, gpu: Mapping[str, Any]) -> RenderableType:
+    title = f"\n{node}/{gpu['name']} is shared: {gpu['memoryUsed']:.0%} of its memory, {gpu['gpuTime']:.0%} of its time"
+    rows = [[one["ensemble"], one["pod"], f"{one['memoryMib']:,}", f"{one['gpuTime']:.1%}"] for one in gpu["shares"]]
+    return titled_table(title, ["ensemble", "pod", "MiB", "GPU time"], rows, left=2)
+
+
+def _node_rows(node: Node, holders: Holders) -> list[list[str]]:
+    """Return one table row per device type of a node, or a single row if it has no devices."""
+    state = ", ".join([node.excluded or "Ready", *map(str, node.taints)])
+    size = [f"{node.cpu_free_millis / 1000:g}", f"{node.memory_free_bytes // MIB:,}"]
+    kinds: dict[tuple[str, int], list[Device]] = {}
+    for device in node.devices:
+        kinds.setdefault((device.type, device.memory_bytes), []).append(device)
+    rows = []
+    for (type_, memory), devices in sorted(kinds.items()):
+        held = Counter(holders[d.node, d.name] for d in devices if (d.node, d.name) in holders)
+        names = ", ".join(f"{holder} ({count})" for holder, count in sorted(held.items()))
+        counts = [str(len(devices)), str(len(devices) - held.total()), f"{memory // MIB:,}"]
+        rows.append([node.name, state, node.source.value, type_, names, *counts, *size])
+    return rows or [[node.name, state, node.source.value, "-", "", "0", "0", "-", *size]]

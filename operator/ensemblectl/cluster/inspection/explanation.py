@@ -10,13 +10,17 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from pydantic import ValidationError
+from rich.console import Group, RenderableType
+from rich.text import Text
 
+from ensemble_operator.api.autoscaling import Scale
 from ensemble_operator.api.cpu_types import to_generic_type
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.inventory.cpu import get_memory_ceiling
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.gateway_capacity import describe_gateway_bottleneck
 from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
 from ensemble_operator.manifests.profiling import RowSize, select_profiles
 from ensemble_operator.planner import Plan, Problem, given_plan, with_pairs
@@ -26,6 +30,7 @@ from ensemble_runtime.errors import EnsembleError, ManifestError
 from ensemblectl.clients.cluster import Cluster, KubeObject, get_status
 from ensemblectl.cluster.inspection.devices import read_inventory
 from ensemblectl.cluster.inspection.problems import describe_problem, read_problems
+from ensemblectl.util.reports.plan_tables import render_explanation
 
 Cells = dict[tuple[str, str, str], int]
 _URI_ANNOTATION = "ensembles.dev/uri"
@@ -163,3 +168,28 @@ def _list_profiles(cluster: Cluster) -> Iterator[tuple[ModelProfile, str | None]
         except ValidationError:
             continue  # the operator also skips it, and logs that
         yield profile, (body["metadata"].get("annotations") or {}).get(_URI_ANNOTATION)
+
+
+def render_deployment(
+    body: KubeObject, reasons: list[str], plans: Mapping[int, Plan], remedies: list[str]
+) -> RenderableType:
+    """Return an ensemble's problems, the explained plan of each replica, and what to do."""
+    name = body["metadata"]["name"]
+    parts: list[RenderableType] = [*reasons]
+    if scaling := get_status(body).get("autoscaling"):
+        unit = "items" if body["spec"].get("transforms") else "rows"
+        scale = Scale(scaling["replicas"], scaling["devicesPerReplica"], scaling["idle"])
+        parts += ["", Text(f"Autoscaling: {scale}, for {scaling['capacity']:,.0f} {unit}/s", style="bold")]
+        parts += [f"- {x['time']} {x['reason']} {x['message']}" for x in scaling.get("decisions", ())]
+    for replica, plan in plans.items():
+        title = f"Plan {plan.digest} of {name}" + (f", replica {replica}" if len(plans) > 1 else "")
+        gateway_limit = describe_gateway_bottleneck(parse_deployed_spec(body), plan)
+        parts += ["", Text(title, style="bold"), "", render_explanation(plan, gateway_limit=gateway_limit)]
+    otherwise = (
+        "The ensemble is not as specified yet. If that lasts, act on the first line above."
+        if reasons
+        else "No action is needed."
+    )
+    actions = [Text(f"- {remedy}") for remedy in remedies] or [Text(otherwise)]
+    parts += ["", Text("What to do", style="bold"), *actions]
+    return Group(*parts)

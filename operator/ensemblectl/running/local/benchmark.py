@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from rich.console import Group, RenderableType
+
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.util.formatting import format_number
 from ensemblectl.clients.gateway.inference import Arrays, is_ragged, validate_inputs
 from ensemblectl.clients.gateway.load_generator import PHOTO_SIZE, Load, generate_load
 from ensemblectl.clients.gateway.server import ServedModel, cascade_counts, list_tuning_members
@@ -14,7 +18,8 @@ from ensemblectl.data.files import find_sources
 from ensemblectl.data.inputs import DataOptions, read_inputs
 from ensemblectl.data.items import list_items, to_file_inputs
 from ensemblectl.errors import ServerRefusedError
-from ensemblectl.util.messages import format_names, note, progress, warn
+from ensemblectl.util.messages import format_duration, format_names, note, progress, warn
+from ensemblectl.util.reports.terminal import titled_table
 
 _MAX_TUNING_SECONDS = 600.0
 _POLL_SECONDS = 0.2
@@ -80,3 +85,28 @@ def _read_rows(server: ServedModel, data: Path, load: Load) -> Arrays:
     if load.rows > 1 and any(map(is_ragged, inputs.values())):
         raise DataError("--rows: the rows of --data differ in shape, and cannot share a request; pass --rows 1")
     return inputs
+
+
+def render_benchmark(server: ServedModel, result: Mapping[str, Any]) -> RenderableType:
+    """Return the table for a result of `benchmark_server`."""
+    rows = [
+        ["requests/s", format_number(result["requestsPerSecond"])],
+        ["rows/s", format_number(result["rowsPerSecond"])],
+        *([f"{name} latency", format_duration(ms / 1000)] for name, ms in result["latencyMs"].items()),
+        ["requests", format_number(result["requests"])],
+    ]
+    if result["refused"]:
+        rows.append(["rejected (503) and retried", format_number(result["refused"])])
+    if predicted := server.predicted_rows_per_second:
+        share = f"{result['rowsPerSecond'] / predicted:.0%} of {format_number(predicted)} rows/s"
+        rows.append(["share of predicted throughput", share])
+    if "membersPerRow" in result:
+        planned = f", planned {server.predicted_members_per_row:.2f}" if server.predicted_members_per_row else ""
+        rows.append(["members per row", f"{result['membersPerRow']:.2f}{planned}"])
+    table = titled_table(f"Load test of '{server.model}'", ["", ""], rows)
+    in_flight = result["connections"] * result["rowsPerRequest"]
+    caveat = (
+        f"The predicted throughput assumes full batches, but only {in_flight} row(s) were in flight. "
+        "Increase --rows to approach it."
+    )
+    return Group(table, caveat) if predicted else table

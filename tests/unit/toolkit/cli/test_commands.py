@@ -17,6 +17,7 @@ from ensemble_operator.api.manifest import load_profiles
 from ensemblectl.cli.commands import plan as plan_command
 from ensemblectl.cli.output import OutputFormat
 from ensemblectl.running.local.serving import find_free_port
+from ensemblectl.util.reports import plan_tables
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 
@@ -209,8 +210,8 @@ def test_plan_is_printed_if_explanation_is_interrupted(
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(plan_command, "explanation_document", interrupted)
-    monkeypatch.setattr(plan_command, "render_explanation", interrupted)
+    monkeypatch.setattr(plan_tables, "explanation_document", interrupted)
+    monkeypatch.setattr(plan_tables, "render_explanation", interrupted)
     for output in (OutputFormat.TABLE, OutputFormat.JSON):
         with pytest.raises(KeyboardInterrupt):
             plan_command.show_plan(manifest, [], measure=False, seconds=math.inf, change={}, page=None, output=output)

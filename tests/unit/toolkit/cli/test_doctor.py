@@ -142,7 +142,7 @@ def test_doctor_verifies_the_gpu_engines_over_the_stubs(
 
 
 def test_macos_is_not_supported(ensemblectl: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    import_module("ensemblectl.cli.commands.doctor")  # libraries read the platform when they are imported
+    import_module("ensemblectl.cluster.doctor.machine")  # libraries read the platform when they are imported
 
     monkeypatch.setattr(sys, "platform", "darwin")
     done = ensemblectl("doctor")

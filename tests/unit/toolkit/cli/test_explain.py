@@ -13,7 +13,7 @@ from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import ProfileTable
-from ensemblectl.cli.commands.explain import show_explanation
+from ensemblectl.cli.commands.inspection import show_explanation
 from ensemblectl.cli.output import OutputFormat
 from support.sample_plans import DIGESTS, MIB, SETTINGS, UID, gpu, make_ensemble
 

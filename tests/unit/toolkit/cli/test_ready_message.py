@@ -8,7 +8,7 @@ import shlex
 import pytest
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemblectl.cli.commands.up import ready_message
+from ensemblectl.running.up.ready_message import ready_message
 
 
 def config(shape: list[int], datatype: str, *, page: bool) -> RuntimeConfig:

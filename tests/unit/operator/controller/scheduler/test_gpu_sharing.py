@@ -22,7 +22,7 @@ from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.inventory.slices import parse_slice
 from ensemble_operator.inventory.usage import ClaimUsage, PriorityClass
 from ensemble_operator.manifests import labels
-from ensemblectl.cli.commands.inventory import show_inventory
+from ensemblectl.cli.commands.inspection import show_inventory
 from ensemblectl.cli.output import OutputFormat
 from support.preflight import compute_changes_after_preflight
 from support.sample_objects import A100, IMAGES, cluster_state, ensemble, make_object, node, profile

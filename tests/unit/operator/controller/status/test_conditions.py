@@ -33,7 +33,7 @@ from ensemble_operator.planner import Plan, PlanMember, Problem
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import VerificationError
-from ensemblectl.cli.commands.status import show_status
+from ensemblectl.cli.commands.inspection import show_status
 from ensemblectl.cli.output import OutputFormat
 
 DIGEST = "a" * 64

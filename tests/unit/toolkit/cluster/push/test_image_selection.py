@@ -18,8 +18,8 @@ from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.config.gpu_support import BUILDS
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.filesystems import StorageError
-from ensemblectl.cli.commands import push
 from ensemblectl.cli.main import app
+from ensemblectl.cluster.push import run as push
 from ensemblectl.cluster.push.images import context as contexts
 from ensemblectl.cluster.push.images.context import extract_shared_context, hash_context, write_context
 from ensemblectl.cluster.push.images.needs import collect_needs, read_data_file, read_image_versions

@@ -12,7 +12,7 @@ import yaml
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.errors import ManifestError
-from ensemblectl.cli.commands.score_job import score_on_cluster
+from ensemblectl.cli.commands.score import score_on_cluster
 from ensemblectl.errors import ClusterConfigError
 from ensemblectl.running.score import cluster
 from ensemblectl.running.score.job import JobOptions, build_scoring_job

@@ -1,4 +1,4 @@
-"""`ensemblectl status`: the status of the ensembles in a cluster."""
+"""Presents the status that the operator has written: in full for one ensemble, or as a line for each."""
 
 from __future__ import annotations
 
@@ -8,48 +8,26 @@ from typing import Any
 from rich.console import Group, RenderableType
 
 from ensemble_runtime.util.formatting import format_number
-from ensemblectl.cli.output import OutputFormat, emit
-from ensemblectl.clients.cluster import Cluster, KubeObject, get_status, is_stale
+from ensemblectl.clients.cluster import KubeObject, get_status, is_stale
 from ensemblectl.util.reports.terminal import titled_table
 
 _NONE = "-"
 
 
-def show_status(cluster: Cluster, name: str | None, output: OutputFormat) -> None:
-    """Print the full status of one ensemble, or one line for each ensemble in the namespace.
-
-    Raises:
-        EnsembleError: The ensemble does not exist, or the API request failed.
-    """
-    ensembles = cluster.ensembles(name)
-    documents = [_document(body) for body in ensembles]
-    if name is not None:
-        emit(output, documents[0], lambda: _render_details(ensembles[0]))
-    else:
-        emit(output, documents, lambda: _render_list(ensembles, cluster.namespace))
-
-
-def show_fleet_status(cluster: Cluster, output: OutputFormat) -> None:
-    """Print one line for each ensemble in the cluster.
-
-    Raises:
-        EnsembleError: The API request failed.
-    """
-    ensembles = cluster.all_ensembles()
-    emit(output, [_document(body) for body in ensembles], lambda: _render_fleet(ensembles))
-
-
-def _document(body: KubeObject) -> dict[str, Any]:
+def build_status_document(body: KubeObject) -> dict[str, Any]:
+    """Return an ensemble's entry in the JSON or YAML output."""
     identity = {key: body["metadata"][key] for key in ("namespace", "name")}
     return identity | {"stale": is_stale(body), "status": get_status(body)}
 
 
-def _render_list(ensembles: list[KubeObject], namespace: str) -> RenderableType:
+def render_status_list(ensembles: list[KubeObject], namespace: str) -> RenderableType:
+    """Return a table with a line for each ensemble of a namespace."""
     rows = [_summary_row(body, get_status(body)) for body in ensembles]
     return titled_table(f"Ensembles in namespace {namespace}", _list_columns(ensembles), rows, left=3)
 
 
-def _render_fleet(ensembles: list[KubeObject]) -> RenderableType:
+def render_fleet_status(ensembles: list[KubeObject]) -> RenderableType:
+    """Return a table with a line for each ensemble of the cluster."""
     rows = [[body["metadata"]["namespace"], *_summary_row(body, get_status(body))] for body in ensembles]
     return titled_table("Ensembles in all namespaces", ["namespace", *_list_columns(ensembles)], rows, left=4)
 
@@ -78,8 +56,8 @@ def _format_rates(status: Mapping[str, Any]) -> list[str]:
     return [format_number(status[f]) if f in status else _NONE for f in ("rate", "observedRate")]
 
 
-def _render_details(body: KubeObject) -> RenderableType:
-
+def render_status(body: KubeObject) -> RenderableType:
+    """Return the summary, the conditions, the devices and the last failure of one ensemble."""
     status = get_status(body)
     parts: list[RenderableType] = ["\n".join(_header_lines(body, status)), ""]
     conditions = [[c["type"], c["status"], c["reason"], c.get("message", "")] for c in status.get("conditions") or ()]
