@@ -35,7 +35,7 @@ def test_crash_shows_its_traceback_after_the_import_and_in_compiled_code(code: s
     ("crash", "cause"), [("raise KeyError('fold')", "KeyError: 'fold'"), ("os.abort()", "in export_fold")]
 )
 def test_report_keeps_the_cause_of_a_crash_with_members(crash: str, cause: str) -> None:
-    code = f"import os\nprint('loading ' * 100, flush=True)\ndef export_fold(): {crash}\nexport_fold()"
+    code = f"print('loading ' * 100, flush=True)\ndef export_fold(): import os; {crash}\nexport_fold()"
     with pytest.raises(CrashError) as failure:
         run_step(exec, code)
 
