@@ -15,10 +15,11 @@ import sys
 import time
 import zlib
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -32,7 +33,6 @@ from ensemble_runtime.server.dispatch.overtaking import OVERTAKING_PRIORITY
 from ensemble_runtime.server.dispatch.port import Outcome, OverloadedError, RequestOptions, Verdict
 from ensemble_runtime.server.dispatch.stacking import add_stacking
 from ensemble_runtime.server.gateway.admission import AdmissionQueue
-from ensemble_runtime.server.gateway.analysis_rate import RateMeter
 from ensemble_runtime.server.gateway.service import InferenceService
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.codes import BAD_SHAPE, NOT_FINITE, RAISED, REASONS
@@ -54,6 +54,9 @@ _MODEL_ERRORS = tuple(REASONS[code] for code in (RAISED, BAD_SHAPE, NOT_FINITE))
 
 _Failure = TypeVar("_Failure")
 _Lease = TypeVar("_Lease")
+
+_WINDOW_SECONDS = 30.0
+_MIN_SECONDS = 1.0
 
 
 def compute_pause(busy_seconds: float, gateways: int) -> float:
@@ -291,3 +294,26 @@ def _copy_result(result: MirrorResult) -> MirrorResult:
     for name, outputs in result.members.items():
         members[name] = [values.copy() for values in outputs]
     return MirrorResult([values.copy() for values in result.combined], members, result.seconds)
+
+
+class _Reading(NamedTuple):
+    time: float
+    rows: int
+
+
+class RateMeter:
+    """Derives a rate from the readings of a growing count of rows."""
+
+    def __init__(self, now: float, rows: int) -> None:
+        self._readings = deque([_Reading(now, rows)])
+
+    def measure(self, now: float, rows: int) -> float:
+        """Return the rows per second of the last half minute, or since the last increase if that is longer ago."""
+        readings = self._readings
+        while len(readings) > 1 and readings[1].time <= now - _WINDOW_SECONDS and readings[1].rows < rows:
+            readings.popleft()
+        if len(readings) > 1 and readings[-2].rows == rows:  # only both ends of a pause are kept
+            readings[-1] = _Reading(now, rows)
+        elif now >= readings[-1].time + _MIN_SECONDS:
+            readings.append(_Reading(now, rows))
+        return (rows - readings[0].rows) / max(_MIN_SECONDS, now - readings[0].time)

@@ -13,8 +13,7 @@ from collections.abc import Mapping
 from ensemble_runtime.server.dispatch.port import Lease
 from ensemble_runtime.server.gateway.admission import LARGE_BODY_BYTES, BufferedRequest, LargeBodyBuffer, view_body
 from ensemble_runtime.server.gateway.errors import RequestError, bad_request, payload_too_large
-from ensemble_runtime.server.gateway.protocol.file_labels import NO_LABEL, FileLabel
-from ensemble_runtime.server.gateway.protocol.images import find_image_layout, is_image
+from ensemble_runtime.server.gateway.protocol.files import NO_LABEL, FileLabel, find_image_layout, is_image
 from ensemble_runtime.server.gateway.protocol.json_tensors import CHUNK_BYTES, MAX_METADATA_BYTES, count_commas
 from ensemble_runtime.server.gateway.protocol.layouts import BodyFormat
 from ensemble_runtime.server.gateway.protocol.packing import write_packed

@@ -25,10 +25,10 @@ from ensemble_runtime.server.gateway.errors import (
     too_many_requests,
     unavailable,
 )
-from ensemble_runtime.server.gateway.protocol.file_labels import NO_LABEL, FileLabel
+from ensemble_runtime.server.gateway.protocol.files import NO_LABEL, FileLabel
 from ensemble_runtime.server.gateway.protocol.layouts import BodyFormat
+from ensemble_runtime.server.gateway.protocol.parameters import REQUEST_ID_HEADER
 from ensemble_runtime.server.gateway.protocol.parser import InferRequest
-from ensemble_runtime.server.gateway.protocol.row_ids import REQUEST_ID_HEADER
 from ensemble_runtime.server.gateway.protocol.staging import StagedInputs
 from ensemble_runtime.server.gateway.response import Response, ResponseTemplate, error_response
 from ensemble_runtime.server.gateway.service import InferenceService

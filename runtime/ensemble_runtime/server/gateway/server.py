@@ -28,7 +28,7 @@ from ensemble_runtime.server.gateway.http.app import build_app, build_metrics_ap
 from ensemble_runtime.server.gateway.http.backlog import Acceptor
 from ensemble_runtime.server.gateway.http.fastlane import FastLaneConnection, FastLaneServer
 from ensemble_runtime.server.gateway.http.headers import HeaderParser
-from ensemble_runtime.server.gateway.protocol.mlflow import INVOCATIONS_PATH
+from ensemble_runtime.server.gateway.protocol.layouts import INVOCATIONS_PATH
 from ensemble_runtime.server.gateway.response import refresh_date_header
 from ensemble_runtime.server.gateway.service import InferenceService, serves_app
 from ensemble_runtime.server.gateway.shard import ShardService

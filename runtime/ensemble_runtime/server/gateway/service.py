@@ -1,4 +1,8 @@
-"""The state that all requests of one gateway share."""
+"""The state that all requests of one gateway share.
+
+A request may arrive on either HTTP lane or over gRPC, and must be admitted, counted and logged alike. Each of those
+servers therefore gets the same service.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -14,7 +19,7 @@ from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
 from ensemble_runtime.config.transforms.spec import find_app_options
 from ensemble_runtime.config.updates import UpdateState
-from ensemble_runtime.server.dispatch.port import Lease, OverloadedError, Pipeline, RequestTooLargeError
+from ensemble_runtime.server.dispatch.port import Lease, Outcome, OverloadedError, Pipeline, RequestTooLargeError
 from ensemble_runtime.server.gateway.admission import AdmissionQueue, BodyMemoryBudget
 from ensemble_runtime.server.gateway.auth import ApiKeyStore
 from ensemble_runtime.server.gateway.errors import FailureReason, RequestError, bad_request, not_found, unavailable
@@ -26,7 +31,6 @@ from ensemble_runtime.server.gateway.response import Response, ResponseTemplate
 from ensemble_runtime.server.gateway.telemetry.counters import RequestCounters, RequestHistory
 from ensemble_runtime.server.gateway.telemetry.progress import ProgressTable
 from ensemble_runtime.server.gateway.telemetry.tracing import Tracer
-from ensemble_runtime.server.gateway.telemetry.unknown_categories import UnknownCategoryReporter
 from ensemble_runtime.server.shm.gateway_tables import GatewayTables, RecentErrors, SharedCounters
 
 if TYPE_CHECKING:
@@ -198,3 +202,36 @@ class InferenceService:
             raise unavailable(f"model '{self.config.name}' is not ready: {health.reason}")
         # From here on the pipeline decides: a queued request may outlast a worker restart or meet a quorum.
         self._was_ready[0] = 1
+
+
+class UnknownCategoryReporter:
+    """Reports the unknown categories of one gateway's requests. Values are the clients' data, and are not logged."""
+
+    def __init__(self, *, is_shard: bool) -> None:
+        """A shard only passes them on. Its head counts and logs them, and ignores those of its warm-up row."""
+        self._is_shard = is_shard
+        self._logged: set[tuple[str, str]] = set()
+
+    def annotate(self, outcome: Outcome, lease: Lease) -> Outcome:
+        """Return the outcome with the request's unknown categories, or the same object if there are none."""
+        if not (outcome.answered or self._is_shard):
+            return outcome
+        unknown = lease.read_unknown_categories(is_counted=not self._is_shard)
+        if not unknown:
+            return outcome
+        if not self._is_shard:
+            self._log_first([(member, column) for member, columns in unknown.items() for column in columns])
+        return replace(outcome, unknown_categories=unknown)
+
+    def _log_first(self, pairs: list[tuple[str, str]]) -> None:
+        members_by_column: dict[str, list[str]] = {}
+        for member, column in pairs:
+            if (member, column) not in self._logged:
+                members_by_column.setdefault(column, []).append(member)
+        self._logged.update(pairs)
+        for column, members in members_by_column.items():
+            logger.warning(
+                "unknown categories in column '%s' for %s; the metric ensemble_unknown_categories_total counts them",
+                column,
+                ", ".join(members),
+            )

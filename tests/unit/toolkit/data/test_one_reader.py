@@ -20,7 +20,7 @@ from ensemble_runtime.data.tables.parsing import ignore_warning
 from ensemble_runtime.data.tables.table_schema import TableSchema
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.server.gateway.errors import RequestError
-from ensemble_runtime.server.gateway.protocol.csv_body import CsvBodyReader
+from ensemble_runtime.server.gateway.protocol.layouts import CsvBodyReader
 from ensemblectl.checking.verify.commands import DataFile
 from ensemblectl.checking.verify.references.libraries.frames import restore_strings
 from ensemblectl.checking.verify.references.user_files import read_user_rows
@@ -243,7 +243,7 @@ if sys.argv[1] == "absent":
     sys.meta_path.insert(0, Finder())
 import ensemble_runtime.server.gateway.http.app
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.server.gateway.protocol.csv_body import CsvBodyReader
+from ensemble_runtime.server.gateway.protocol.layouts import CsvBodyReader
 from ensemble_runtime.data.tables.file_records import read_csv_request
 assert "pyarrow" not in sys.modules
 body = sys.stdin.buffer.read()

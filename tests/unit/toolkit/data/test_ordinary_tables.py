@@ -18,7 +18,7 @@ from ensemble_runtime.data.tables.columns import find_columns
 from ensemble_runtime.data.tables.csv_tables import read_table
 from ensemble_runtime.data.tables.table_schema import TableSchema
 from ensemble_runtime.server.gateway.protocol.columns import Field
-from ensemble_runtime.server.gateway.protocol.matching import FieldMatcher
+from ensemble_runtime.server.gateway.protocol.decoder import FieldMatcher
 from ensemble_runtime.server.gateway.ui.form import read_first_row
 from ensemblectl.data.files import TextFormat, read_rows
 from ensemblectl.data.labels import split_labels

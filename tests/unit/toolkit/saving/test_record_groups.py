@@ -13,7 +13,7 @@ import ensemblectl
 from ensemble_runtime.programs.transforms.base import InvalidItemError
 from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
 from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT, Members, RunContext, UnfitResultError
-from ensemble_runtime.server.gateway.telemetry.record_columns import RECORD_SPEC, view_inputs, view_results
+from ensemble_runtime.server.gateway.telemetry.item_log import RECORD_SPEC, view_inputs, view_results
 from ensemblectl.util.manifests.files import read_manifest
 
 JSON_ROUTE = RunContext(frozenset(), None, writes_json=True)

@@ -31,7 +31,7 @@ from ensemble_runtime.server.gateway.errors import (
 from ensemble_runtime.server.gateway.http.headers import merge_headers
 from ensemble_runtime.server.gateway.protocol.encoder import outcome_error
 from ensemble_runtime.server.gateway.protocol.metadata import describe_liveness, describe_readiness
-from ensemble_runtime.server.gateway.protocol.row_ids import REQUEST_HEADERS, REQUEST_ID_HEADER
+from ensemble_runtime.server.gateway.protocol.parameters import REQUEST_HEADERS, REQUEST_ID_HEADER
 from ensemble_runtime.server.gateway.response import Response, error_response
 from ensemble_runtime.server.shm.transform_channel import Responded
 

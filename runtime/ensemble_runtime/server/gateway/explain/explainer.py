@@ -1,4 +1,9 @@
-"""Admits the requests for explanations, and explains their records one at a time."""
+"""Serves the requests for explanations, from their admission to their responses.
+
+One explanation costs thousands of predictions, so a few could crowd out all other clients. A gateway therefore admits a
+limited number of requests, and explains their records one at a time. The response has the protocol of the request:
+KServe's V1 explanations, or the tensors of V2.
+"""
 
 from __future__ import annotations
 
@@ -7,23 +12,26 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass
 from time import monotonic
 from typing import Any
 
 import numpy as np
+import orjson
 from numpy.typing import NDArray
 
+from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.server.dispatch.port import Lease, Outcome, Pipeline, Verdict
-from ensemble_runtime.server.explanations.permutations import Background, Walks
+from ensemble_runtime.server.explanations.permutations import Attribution, Background, Walks
 from ensemble_runtime.server.gateway.errors import FailureReason, RequestError, bad_request, unavailable
-from ensemble_runtime.server.gateway.explain.encoder import ExplainedRecord, encode_explanations
 from ensemble_runtime.server.gateway.explain.runner import RowRunner, RowsFailedError
 from ensemble_runtime.server.gateway.protocol.encoder import outcome_error
-from ensemble_runtime.server.gateway.protocol.explain_request import ExplainedOutput
 from ensemble_runtime.server.gateway.protocol.packing import view_elements
+from ensemble_runtime.server.gateway.protocol.parameters import ExplainedOutput
 from ensemble_runtime.server.gateway.protocol.parser import InferRequest
-from ensemble_runtime.server.gateway.response import Response
+from ensemble_runtime.server.gateway.response import Response, json_response
 from ensemble_runtime.server.gateway.service import InferenceService
+from ensemble_runtime.util.wire_elements import encode_texts
 
 Array = NDArray[Any]
 
@@ -35,6 +43,9 @@ _QUIET_SECONDS = 10.0
 """For this long after a prediction, further ones are expected."""
 
 logger = logging.getLogger(__name__)
+
+_NUMBERS = ("prediction", "base_value", "values", "standard_errors")
+"""The attributes of an `Attribution`, which are also the names in a response."""
 
 
 class Explainer:
@@ -111,7 +122,7 @@ class Explainer:
             raise RequestError(504, f"{message}; {remedy}", FailureReason.TIMED_OUT) from None
         finally:
             self._contenders -= 1
-        return encode_explanations(request, records, self._background.columns, runner.pipeline.config, revision)
+        return _encode_explanations(request, records, self._background.columns, runner.pipeline.config, revision)
 
     def _check_time_left(self, request: InferRequest, seconds: float) -> None:
         """Raise a TimeoutError if a request would use up the time of those behind it, only to time out itself."""
@@ -176,3 +187,71 @@ def _check_finite(results: Array, output: ExplainedOutput, row: int) -> None:
             f"record {row}: output '{output.spec.name}' is not finite for it, or for a mix of its values and the "
             "background's; fill in the missing values of both"
         )
+
+
+@dataclass(frozen=True, slots=True)
+class ExplainedRecord:
+    """The explanation of one record."""
+
+    element: int
+    """The position of the explained class in its output."""
+    attribution: Attribution
+
+
+def _encode_explanations(
+    request: InferRequest,
+    records: Sequence[ExplainedRecord],
+    columns: Sequence[str],
+    config: RuntimeConfig,
+    revision: str | None,
+) -> Response:
+    """Return the response in the protocol of the request."""
+    output = request.explained
+    assert output is not None
+    parameters = {name: value for name, value in (("hint", request.hint), ("revision", revision)) if value}
+    document: dict[str, Any] = {"id": request.id} if request.id else {}
+    if request.v1_key is None:
+        document |= {"model_name": config.model_name, "model_version": config.version}
+        document["parameters"] = parameters | {"output": output.spec.name}
+        return _encode_tensors(document, records, output, is_binary=any(choice.binary for choice in request.outputs))
+    document["explanations"] = [_describe_record(record, columns, output) for record in records]
+    if parameters:
+        document["parameters"] = parameters
+    return json_response(orjson.dumps(document))
+
+
+def _describe_record(record: ExplainedRecord, columns: Sequence[str], output: ExplainedOutput) -> dict[str, Any]:
+    attribution = record.attribution
+    document: dict[str, Any] = {"output": output.spec.name}
+    if output.classes:
+        document["class"] = output.classes[record.element]
+    return document | {
+        "prediction": attribution.prediction,
+        "base_value": attribution.base_value,
+        "values": dict(zip(columns, attribution.values.tolist(), strict=True)),
+        "standard_errors": dict(zip(columns, attribution.standard_errors.tolist(), strict=True)),
+    }
+
+
+def _encode_tensors(
+    document: dict[str, Any], records: Sequence[ExplainedRecord], output: ExplainedOutput, *, is_binary: bool
+) -> Response:
+    entries: list[dict[str, Any]] = []
+    tensors = []
+    for name in _NUMBERS:
+        values = np.array([getattr(record.attribution, name) for record in records], "<f8")
+        entries.append({"name": name, "datatype": "FP64", "shape": values.shape, "data": values.ravel()})
+        tensors.append(values.tobytes())
+    if output.classes:
+        classes = [output.classes[record.element] for record in records]
+        entries.append({"name": "class", "datatype": "BYTES", "shape": [len(classes)], "data": classes})
+        tensors.append(encode_texts(name.encode() for name in classes))
+
+    document["outputs"] = entries
+    if not is_binary:
+        return json_response(orjson.dumps(document, option=orjson.OPT_SERIALIZE_NUMPY))
+    for entry, tensor in zip(entries, tensors, strict=True):
+        del entry["data"]
+        entry["parameters"] = {"binary_data_size": len(tensor)}
+    header = orjson.dumps(document)
+    return Response(200, (header, *tensors), len(header))

@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.server.dispatch.port import Lease, Outcome, Pipeline, RequestOptions
-from ensemble_runtime.server.gateway.protocol.explain_request import ExplainedOutput
 from ensemble_runtime.server.gateway.protocol.packing import PackedInput, write_packed
+from ensemble_runtime.server.gateway.protocol.parameters import ExplainedOutput
 from ensemble_runtime.server.gateway.protocol.parser import InferRequest
 
 Array = NDArray[Any]

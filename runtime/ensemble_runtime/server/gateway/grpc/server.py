@@ -41,7 +41,7 @@ from ensemble_runtime.server.gateway.grpc.messages import (
     parse_message,
 )
 from ensemble_runtime.server.gateway.grpc.service import DecodedRequest, GrpcService, InferenceError, Method
-from ensemble_runtime.server.gateway.protocol.row_ids import REQUEST_HEADERS
+from ensemble_runtime.server.gateway.protocol.parameters import REQUEST_HEADERS
 from ensemble_runtime.server.gateway.service import BUDGET_BODIES, InferenceService
 
 Context: TypeAlias = Any

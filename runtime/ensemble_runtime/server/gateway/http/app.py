@@ -33,11 +33,10 @@ from ensemble_runtime.server.gateway.http.headers import (
 )
 from ensemble_runtime.server.gateway.http.middleware import CLIENT, Handler, build_middlewares
 from ensemble_runtime.server.gateway.protocol import metadata
-from ensemble_runtime.server.gateway.protocol.explain_request import DISABLED_MESSAGE
-from ensemble_runtime.server.gateway.protocol.file_labels import read_body_label
-from ensemble_runtime.server.gateway.protocol.layouts import BodyFormat
-from ensemble_runtime.server.gateway.protocol.mlflow import INVOCATIONS_PATH, choose_body_format
+from ensemble_runtime.server.gateway.protocol.files import read_body_label
+from ensemble_runtime.server.gateway.protocol.layouts import INVOCATIONS_PATH, BodyFormat, choose_body_format
 from ensemble_runtime.server.gateway.protocol.openapi import openapi_document
+from ensemble_runtime.server.gateway.protocol.parameters import DISABLED_MESSAGE
 from ensemble_runtime.server.gateway.request import InferenceCall
 from ensemble_runtime.server.gateway.response import ZLIB_WBITS, Response, error_response
 from ensemble_runtime.server.gateway.service import InferenceService, serves_app

@@ -13,11 +13,10 @@ from multidict import CIMultiDictProxy
 
 from ensemble_runtime.server.gateway.auth import ApiClient, ApiKeyStore
 from ensemble_runtime.server.gateway.errors import RequestError, bad_request
-from ensemble_runtime.server.gateway.protocol.file_labels import NO_LABEL, FileLabel
-from ensemble_runtime.server.gateway.protocol.layouts import BodyFormat
-from ensemble_runtime.server.gateway.protocol.mlflow import INVOCATIONS_PATH, choose_body_format
+from ensemble_runtime.server.gateway.protocol.files import NO_LABEL, FileLabel
+from ensemble_runtime.server.gateway.protocol.layouts import INVOCATIONS_PATH, BodyFormat, choose_body_format
+from ensemble_runtime.server.gateway.protocol.parameters import REQUEST_HEADERS
 from ensemble_runtime.server.gateway.protocol.parser import ParseCache
-from ensemble_runtime.server.gateway.protocol.row_ids import REQUEST_HEADERS
 
 _HOST_PATTERN = re.compile(r"[\w.~%!$&'()*+,;=:\[\]-]*", re.ASCII)
 """A Host value: a name or address with an optional port, or empty (RFC 9110, 7.2)."""

@@ -1,13 +1,19 @@
 """Parses requests against the request signature of an ensemble with transforms.
 
-An input with media types accepts files, which pass through undecoded: as the whole body, as a binary BYTES tensor, or
-as base64 strings in JSON.
+The parser of rows knows only tensors of one shape, but an item may be more. Three cases are therefore reduced to those:
+
+- An input with media types accepts files, which pass through undecoded: as the whole body, as a binary BYTES tensor, or
+  as base64 strings in JSON.
+- Records whose tensors differ in shape are padded, so that they are decoded and checked as one tensor. The lease
+  removes the padding again.
+- Nested values become the JSON texts of their columns, so that their records take the path of any table.
 """
 
 from __future__ import annotations
 
 import binascii
-from collections.abc import Mapping
+import json
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from math import prod
 from typing import Any
@@ -16,16 +22,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
-from ensemble_runtime.config.transforms.base import ItemSignature
+from ensemble_runtime.config.record_columns import list_record_keys
+from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import can_return_members, is_batched
+from ensemble_runtime.data.tables.columns import find_columns, list_json_columns
+from ensemble_runtime.data.tables.json_values import MAX_DEPTH
 from ensemble_runtime.server.dispatch.port import RequestOptions
 from ensemble_runtime.server.gateway.errors import bad_request, payload_too_large
-from ensemble_runtime.server.gateway.items.json_columns import JsonColumnReader
-from ensemble_runtime.server.gateway.items.ragged import pad_field
 from ensemble_runtime.server.gateway.protocol.columns import Field
 from ensemble_runtime.server.gateway.protocol.decoder import FieldDecoder
-from ensemble_runtime.server.gateway.protocol.file_labels import FILENAME_PARAMETER, read_tensor_labels
+from ensemble_runtime.server.gateway.protocol.files import FILENAME_PARAMETER, read_tensor_labels
+from ensemble_runtime.server.gateway.protocol.json_pieces import MAX_SPLIT_VALUES
+from ensemble_runtime.server.gateway.protocol.json_tensors import DeferredArray, list_elements
+from ensemble_runtime.server.gateway.protocol.layouts import LayoutReader
 from ensemble_runtime.server.gateway.protocol.parser import (
     InferRequest,
     RequestedOutput,
@@ -33,13 +43,18 @@ from ensemble_runtime.server.gateway.protocol.parser import (
     parse_query_value,
     parse_shape,
 )
-from ensemble_runtime.server.gateway.protocol.v1 import BASE64_KEY
+from ensemble_runtime.server.gateway.protocol.v1 import BASE64_KEY, describe_field
 from ensemble_runtime.util.wire_elements import LENGTH_PREFIX
 
 _BASE64_CHUNK_CHARACTERS = 1 << 16
 """A multiple of four, so that each chunk can be decoded alone."""
 _MAX_RAW_FILE_BYTES = 2**32 - 1
 """The most that the length prefix of a BYTES element can state."""
+
+Shape = tuple[int, ...]
+
+# orjson would write infinity as null.
+_dump = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=DeferredArray.load).encode
 
 
 @dataclass(slots=True)
@@ -173,7 +188,7 @@ class ItemParser(RequestParser):
         item_shapes = {}
         for spec in self._ragged_specs:
             is_given = spec.name in fields and fields[spec.name].shape[0] <= self._max_rows
-            padded = pad_field(fields[spec.name], spec) if is_given else None
+            padded = _pad_field(fields[spec.name], spec) if is_given else None
             if padded is not None:
                 padded_field, item_shapes[spec.name] = padded
                 fields = {**fields, spec.name: padded_field}
@@ -291,3 +306,114 @@ def _decode_base64(text: object) -> list[bytes]:
             raise ValueError("data after the padding")
         chunks.append(binascii.a2b_base64(text[start : start + _BASE64_CHUNK_CHARACTERS], strict_mode=True))
     return chunks
+
+
+def _pad_field(field: Field, spec: TensorSpec) -> tuple[Field, Sequence[Shape]] | None:
+    """Return the padded field and the shape of each item, or None if it needs no padding.
+
+    Raises:
+        RequestError: 400 if an item is not a tensor of this input, or if the padded tensor is too large.
+    """
+    items = field.data
+    if not isinstance(items, list) or not items or not all(isinstance(item, list | DeferredArray) for item in items):
+        return None
+    empty = tuple(max(size, 0) for size in spec.shape)
+    shapes = [empty if _is_empty(item) else item.shape for item in map(describe_field, items)]
+    if len(set(shapes)) == 1 and shapes[0] != empty:
+        return None
+    for row, shape in enumerate(shapes):
+        _check_shape(row, shape, spec)
+
+    padded_shape = (len(items), *(max(1, *sizes) for sizes in zip(*shapes, strict=True)))
+    if prod(padded_shape) > MAX_SPLIT_VALUES:
+        raise bad_request(
+            f"inputs: '{spec.name}': expected at most {MAX_SPLIT_VALUES} values once its rows are padded to one "
+            "shape; send several requests"
+        )
+    filler = {Datatype.BYTES: "", Datatype.BOOL: False}.get(spec.datatype, 0)
+    padded = np.full(padded_shape, filler, object)
+    for row, (item, shape) in enumerate(zip(items, shapes, strict=True)):
+        try:
+            padded[row][tuple(map(slice, shape))] = list_elements(item, prod(shape)).reshape(shape)
+        except ValueError as error:
+            raise bad_request(f"inputs: '{spec.name}': row {row}: {error}") from None
+    datatype = describe_field(filler).datatype
+    return replace(field, shape=padded_shape, datatype=datatype, data=padded.ravel().tolist()), shapes
+
+
+def _is_empty(item: Field) -> bool:
+    if isinstance(item.data, DeferredArray):
+        return item.data.is_empty
+    return item.shape == (0,)
+
+
+def _check_shape(row: int, shape: Shape, spec: TensorSpec) -> None:
+    has_rank = len(shape) == len(spec.shape)
+    if not has_rank or any(declared not in (-1, size) for size, declared in zip(shape, spec.shape, strict=True)):
+        raise bad_request(f"inputs: '{spec.name}': row {row}: got the shape {list(shape)}, expected {list(spec.shape)}")
+
+
+class JsonColumnReader(LayoutReader):
+    """Finds the rows for a signature in which some input has `encoding: JSON`."""
+
+    def __init__(self, specs: Sequence[ItemSpec], max_rows: int) -> None:
+        super().__init__(specs, max_rows)
+        self._keys = [key for spec in specs for key in list_record_keys(spec)]
+        self._json_keys = set(list_json_columns(specs))
+        if len(specs) == 1:
+            self._order = self._keys
+
+    def find_rows(self, document: Mapping[str, Any]) -> tuple[str, Any]:
+        """See `LayoutReader.find_rows`."""
+        key, rows = super().find_rows(document)
+        try:
+            rows = _load(rows)
+            if isinstance(rows, dict):
+                return key, self._encode_columns(rows)
+            if isinstance(rows, list) and rows:
+                return key, self._encode_records(self._list_records(key, rows))
+        except RecursionError:
+            raise bad_request(f"{key}: expected at most {MAX_DEPTH} levels of nesting") from None
+        except ValueError as error:
+            raise bad_request(f"{key}: {error}") from None
+        return key, rows
+
+    def _name_values(self, path: str, rows: object, names: Sequence[str]) -> list[dict[str, Any]]:
+        try:
+            rows = _load(rows)  # unlike those of a tensor, its rows may differ in length
+        except ValueError as error:
+            raise bad_request(f"{path}: {error}") from None
+        return super()._name_values(path, rows, names)
+
+    def _list_records(self, key: str, rows: list[Any]) -> list[dict[str, Any]]:
+        self._check_row_count(key, len(rows))
+        if all(isinstance(row, dict) for row in rows):
+            return rows
+        if len(self._keys) == 1 and key != "dataframe_split":
+            return [{self._keys[0]: row} for row in rows]
+        if self._order is None or isinstance(rows[0], dict):
+            raise bad_request(f"{key}: expected an object for each record")
+        return self._name_values(key, rows, self._order)
+
+    def _find_json_names(self, names: Collection[str]) -> set[str]:
+        return {name for key, name in find_columns(self._keys, names).items() if key in self._json_keys}
+
+    def _encode_records(self, records: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        names = self._find_json_names(set().union(*records))
+        for record in records:
+            for name in names.intersection(record):
+                record[name] = _dump(record[name])
+        return records
+
+    def _encode_columns(self, columns: dict[str, Any]) -> dict[str, Any]:
+        for name in self._find_json_names(columns):
+            values = _load(columns[name])
+            if not isinstance(values, list):
+                raise bad_request(f"inputs: '{name}': expected an array with one value for each record")
+            self._check_row_count("inputs", len(values))
+            columns[name] = list(map(_dump, values))
+        return columns
+
+
+def _load(value: Any) -> Any:
+    return value.load() if isinstance(value, DeferredArray) else value

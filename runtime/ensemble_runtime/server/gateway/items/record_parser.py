@@ -13,10 +13,9 @@ from ensemble_runtime.data.tables.column_values import spell_id
 from ensemble_runtime.data.tables.sent_records import TENSOR_RESULTS_PARAMETER
 from ensemble_runtime.server.gateway.errors import bad_request
 from ensemble_runtime.server.gateway.items.parser import ItemParser
-from ensemble_runtime.server.gateway.protocol.explain_request import EXPLAIN_PARAMETER
 from ensemble_runtime.server.gateway.protocol.layouts import BodyFormat
+from ensemble_runtime.server.gateway.protocol.parameters import EXPLAIN_PARAMETER, ROW_IDS_PARAMETER
 from ensemble_runtime.server.gateway.protocol.parser import InferRequest
-from ensemble_runtime.server.gateway.protocol.row_ids import ROW_IDS_PARAMETER
 
 _PARAMETERS_KEY = b'"parameters"'
 _RESULTS_KEY = "predictions"

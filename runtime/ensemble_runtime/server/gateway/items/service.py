@@ -1,4 +1,8 @@
-"""The state that the requests to an ensemble with transforms share."""
+"""Lets the HTTP and gRPC servers treat a request of items like a request of rows.
+
+With transforms, a request may hold files, and its results are not in the arena. This service replaces the parts that
+differ: the parser, the staging of the inputs, and the encoder.
+"""
 
 from __future__ import annotations
 
@@ -8,23 +12,25 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.transforms.spec import find_functions_options, runs_records
 from ensemble_runtime.data.tables.file_values import NAME_SUFFIX, TYPE_SUFFIX
 from ensemble_runtime.programs.transforms.base import Tensors
 from ensemble_runtime.programs.transforms.http_requests import HttpRequest
 from ensemble_runtime.server.dispatch.port import Lease, OverloadedError, Pipeline, RequestTooLargeError
-from ensemble_runtime.server.gateway.errors import RequestError
+from ensemble_runtime.server.gateway.errors import RequestError, bad_request
 from ensemble_runtime.server.gateway.items.encoder import ItemEncoder
 from ensemble_runtime.server.gateway.items.parser import FileRequest, ItemParser
 from ensemble_runtime.server.gateway.items.record_parser import RecordParser
 from ensemble_runtime.server.gateway.items.result_encoder import ResultEncoder
-from ensemble_runtime.server.gateway.items.staging import StagedFiles
-from ensemble_runtime.server.gateway.protocol.file_labels import FileLabel
+from ensemble_runtime.server.gateway.protocol.files import FileLabel
 from ensemble_runtime.server.gateway.protocol.parser import InferRequest
+from ensemble_runtime.server.gateway.protocol.shared_memory import SharedMemoryRegistry
 from ensemble_runtime.server.gateway.protocol.staging import StagedInputs, ValueCheck
 from ensemble_runtime.server.gateway.service import InferenceService
 from ensemble_runtime.server.gateway.telemetry.progress import ProgressTable
 from ensemble_runtime.server.shm.gateway_tables import GatewayTables
+from ensemble_runtime.util.wire_elements import LENGTH_PREFIX
 
 if TYPE_CHECKING:
     from ensemble_runtime.server.dispatch.transforms.leases import ItemLease
@@ -134,3 +140,44 @@ def _measure_texts(request: InferRequest, index: int) -> int:
         if part.index == index:
             size += buffer_sizes[part.source] if isinstance(part.source, int) else part.source.nbytes
     return size + buffer_sizes.get(index, 0)
+
+
+class StagedFiles(StagedInputs):
+    """The inputs of a request with files. A lease holds each file after its length, as a BYTES tensor does."""
+
+    _request: FileRequest
+
+    def __init__(
+        self, specs: Sequence[TensorSpec], request: FileRequest, lease: Lease, regions: SharedMemoryRegistry
+    ) -> None:
+        super().__init__(specs, request, lease, regions, ValueCheck(specs, skipped=request.file_bytes))
+
+    def get_buffer(self, index: int) -> memoryview:
+        """See `StagedInputs.get_buffer`."""
+        buffer = super().get_buffer(index)
+        return buffer[LENGTH_PREFIX.size :] if self._request.is_raw_file else buffer
+
+    def write(self) -> None:
+        """See `StagedInputs.write`."""
+        super().write()
+        if self._request.is_raw_file:
+            LENGTH_PREFIX.pack_into(self._lease.input(0), 0, self._request.binary_bytes)
+        for index in self._request.file_bytes:
+            _check_framing(self._specs[index].name, self._lease.input(index), self._request.rows)
+
+
+def _check_framing(name: str, tensor: memoryview, count: int) -> None:
+    """Check that a BYTES tensor consists of `count` files."""
+    position = 0
+    for item in range(count):
+        if position + LENGTH_PREFIX.size > len(tensor):
+            raise bad_request(f"inputs: '{name}': got {item} files, expected {count}, each after its length")
+        (size,) = LENGTH_PREFIX.unpack_from(tensor, position)
+        if not size:
+            raise bad_request(f"inputs: '{name}': item {item} is empty; expected a file")
+        position += LENGTH_PREFIX.size + size
+    if position != len(tensor):
+        raise bad_request(
+            f"inputs: '{name}': got {len(tensor)} bytes, but the lengths of its files add up to {position}; put the "
+            "size of each file before it, as a four-byte little-endian integer"
+        )

@@ -18,8 +18,7 @@ from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.data.tables.sent_records import parse_number_text
 from ensemble_runtime.server.gateway.errors import RequestError, bad_request
 from ensemble_runtime.server.gateway.protocol.json_tensors import decode_tensor, flatten, has_datatype, list_elements
-from ensemble_runtime.server.gateway.protocol.packing import STRUCT_CODES
-from ensemble_runtime.server.gateway.protocol.typed_inputs import convert_values, to_wire_format
+from ensemble_runtime.server.gateway.protocol.packing import STRUCT_CODES, convert_values, to_wire_format
 from ensemble_runtime.util.wire_elements import (
     decode_texts,
     decode_texts_into,

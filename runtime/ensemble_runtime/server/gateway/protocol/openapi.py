@@ -17,7 +17,7 @@ from ensemble_runtime.config.labels import LABEL_PARAMETER, list_labels, list_op
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spec import can_return_members
 from ensemble_runtime.models.combine.disagreement import SIGNALS
-from ensemble_runtime.server.gateway.protocol.mlflow import INVOCATIONS_PATH
+from ensemble_runtime.server.gateway.protocol.layouts import INVOCATIONS_PATH
 from ensemble_runtime.server.gateway.protocol.v1 import BASE64_KEY
 
 Document = dict[str, Any]

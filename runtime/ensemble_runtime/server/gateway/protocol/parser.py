@@ -30,17 +30,8 @@ from ensemble_runtime.server.dispatch.port import RequestOptions
 from ensemble_runtime.server.gateway.errors import RequestError, bad_request, payload_too_large
 from ensemble_runtime.server.gateway.protocol import v1
 from ensemble_runtime.server.gateway.protocol.columns import Field, InputPart
-from ensemble_runtime.server.gateway.protocol.csv_body import CsvBodyReader
 from ensemble_runtime.server.gateway.protocol.decoder import DecodedFields, FieldDecoder
-from ensemble_runtime.server.gateway.protocol.explain_request import (
-    DISABLED_MESSAGE,
-    EXPLAIN_PARAMETER,
-    TARGET_PARAMETERS,
-    ExplainedOutput,
-    read_explained_output,
-)
-from ensemble_runtime.server.gateway.protocol.file_labels import FileLabel
-from ensemble_runtime.server.gateway.protocol.images import PIXELS_PER_MIB, EncodedImage, read_image_header
+from ensemble_runtime.server.gateway.protocol.files import PIXELS_PER_MIB, EncodedImage, FileLabel, read_image_header
 from ensemble_runtime.server.gateway.protocol.json_tensors import (
     MAX_ARRAYS,
     MAX_METADATA_BYTES,
@@ -48,13 +39,25 @@ from ensemble_runtime.server.gateway.protocol.json_tensors import (
     list_elements,
     load_json,
 )
-from ensemble_runtime.server.gateway.protocol.labels import OptionalLabel
-from ensemble_runtime.server.gateway.protocol.layouts import BodyFormat, LayoutReader
-from ensemble_runtime.server.gateway.protocol.mlflow import list_flattened_outputs, name_mlflow_output
-from ensemble_runtime.server.gateway.protocol.packing import PackedInput
-from ensemble_runtime.server.gateway.protocol.row_ids import ROW_IDS_PARAMETER, parse_row_ids
+from ensemble_runtime.server.gateway.protocol.layouts import (
+    BodyFormat,
+    CsvBodyReader,
+    LayoutReader,
+    list_flattened_outputs,
+    name_mlflow_output,
+)
+from ensemble_runtime.server.gateway.protocol.packing import PackedInput, convert_values, to_wire_format
+from ensemble_runtime.server.gateway.protocol.parameters import (
+    DISABLED_MESSAGE,
+    EXPLAIN_PARAMETER,
+    ROW_IDS_PARAMETER,
+    TARGET_PARAMETERS,
+    ExplainedOutput,
+    OptionalLabel,
+    parse_row_ids,
+    read_explained_output,
+)
 from ensemble_runtime.server.gateway.protocol.shared_memory import RegionSlice
-from ensemble_runtime.server.gateway.protocol.typed_inputs import convert_values, to_wire_format
 from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encoded_size_bounds
 
 V = TypeVar("V")

@@ -24,13 +24,14 @@ from ensemble_runtime.server.gateway.protocol.json_tensors import CHUNK_BYTES
 from ensemble_runtime.server.gateway.protocol.packing import (
     INLINE_COPY_BYTES,
     MAX_INLINE_PARSED_TEXTS,
+    TypedInputCheck,
+    convert_values,
     view_elements,
     write_packed,
 )
+from ensemble_runtime.server.gateway.protocol.parameters import read_id_part
 from ensemble_runtime.server.gateway.protocol.parser import InferRequest
-from ensemble_runtime.server.gateway.protocol.row_ids import read_id_part
 from ensemble_runtime.server.gateway.protocol.shared_memory import SharedMemoryRegistry
-from ensemble_runtime.server.gateway.protocol.typed_inputs import TypedInputCheck, convert_values
 from ensemble_runtime.util.wire_elements import decode_texts, decode_texts_into, from_bf16, validate_texts
 
 _MAX_INLINE_PARTS = 256

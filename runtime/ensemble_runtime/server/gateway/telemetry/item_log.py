@@ -14,10 +14,12 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
 import time
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -36,12 +38,14 @@ from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spec import find_functions_options, is_batched, keeps_outputs, runs_records
 from ensemble_runtime.data.tables.column_values import RowIds, spell_id
 from ensemble_runtime.data.tables.columns import find_columns
-from ensemble_runtime.data.tables.sent_records import unpack_record
+from ensemble_runtime.data.tables.json_values import decode_file
+from ensemble_runtime.data.tables.sent_records import unpack_record, view_record
 from ensemble_runtime.programs.transforms.base import Tensors, add_batch_axis
+from ensemble_runtime.programs.transforms.validation import has_shape
+from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT, join_whole_result
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.port import Lease, Outcome, RequestOptions
 from ensemble_runtime.server.dispatch.transforms.leases import ItemLease, TaskResult
-from ensemble_runtime.server.gateway.telemetry import record_columns
 from ensemble_runtime.server.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.server.gateway.telemetry.prediction_log import (
     OBJECT_BYTES,
@@ -61,6 +65,11 @@ _MAX_VALUE_BYTES = 256 << 10
 
 _DIGEST = TensorSpec(name="digest", datatype=Datatype.BYTES, shape=(), max_bytes=64)
 _FILE = ItemSpec(name="file", datatype=Datatype.BYTES, shape=(), media_types=("application/octet-stream",))
+
+RECORD_COLUMN = "json_record"
+RESULT_COLUMN = "json_result"
+RECORD_SPEC = ItemSpec.model_construct(name="#record", datatype=Datatype.BYTES, shape=())
+RESULT_SPEC = ItemSpec.model_construct(name=WHOLE_RESULT, datatype=Datatype.BYTES, shape=())
 
 
 class _ValueColumns:
@@ -147,9 +156,9 @@ class ItemLogger(PredictionLogger):
         self._id_column = settings.id_column
         functions = find_functions_options(config)
         if runs_records(config) and inputs:
-            self._inputs.append(_ValueColumns(record_columns.RECORD_COLUMN, record_columns.RECORD_SPEC))
+            self._inputs.append(_ValueColumns(RECORD_COLUMN, RECORD_SPEC))
         if functions is not None and functions.outputs is not None:
-            self._results.append(_ValueColumns(record_columns.RESULT_COLUMN, record_columns.RESULT_SPEC))
+            self._results.append(_ValueColumns(RESULT_COLUMN, RESULT_SPEC))
         self._backlog: set[asyncio.Task[None]] = set()
         self._backlog_bytes = 0
         self._max_backlog_bytes = config.serving.max_body_mib << 20
@@ -224,7 +233,7 @@ class ItemLogger(PredictionLogger):
         size = 0
         records = [unpack_record(packed)[0] for packed in lease.records]
         all_row_ids = request.row_ids or self._read_row_ids(records)
-        sent_inputs = (record_columns.view_inputs(record, self._input_specs) for record in records)
+        sent_inputs = (_view_inputs(record, self._input_specs) for record in records)
         task_starts = sorted(lease.results)
         step = 1 if records else lease.task_items
         for index, inputs in enumerate(sent_inputs if records else lease.list_task_inputs()):
@@ -261,7 +270,7 @@ class ItemLogger(PredictionLogger):
 
         config = self._config
         if not (self._keeps_outputs and config.in_place):
-            return _fill_columns(self._results, record_columns.view_results(select(result.outputs)))
+            return _fill_columns(self._results, _view_results(select(result.outputs)))
         sources = [result.outputs, *(result.member_outputs[member.name] for member in config.members)]
         return [outputs[spec.name] for outputs in map(select, sources) for spec in config.outputs]
 
@@ -271,3 +280,30 @@ def _fill_columns(values: list[_ValueColumns], tensors: Tensors) -> Cells:
     for value in values:
         cells += value.fill(tensors.get(value.spec.name))
     return cells
+
+
+def _view_inputs(record: Mapping[str, Any], specs: Sequence[ItemSpec]) -> Tensors:
+    """Return a sent record as JSON, and as the inputs that can hold its values."""
+    files = {spec.name for spec in specs if spec.is_file}
+    values = {key: value for key, value in record.items() if key not in files}
+    inputs = {RECORD_SPEC.name: np.array(json.dumps(values).encode(), object)}
+    for spec in specs:
+        if spec.columns:
+            inputs[spec.name] = view_record(spec, record)
+        elif spec.is_file:
+            with suppress(KeyError, ValueError):
+                inputs[spec.name] = np.frombuffer(decode_file(spec.name, record[spec.name]).content, np.uint8)
+        elif spec.name in record and not spec.text:
+            with suppress(TypeError, ValueError, OverflowError):
+                array = np.array(record[spec.name], spec.numpy)
+                if has_shape(array.shape, spec):
+                    inputs[spec.name] = array
+    return inputs
+
+
+def _view_results(outputs: Tensors) -> Tensors:
+    """Return the outputs of a task, or its whole results as JSON."""
+    if WHOLE_RESULT not in outputs:
+        return outputs
+    results = outputs[WHOLE_RESULT]
+    return {WHOLE_RESULT: np.fromiter(map(join_whole_result, results.flat), object).reshape(results.shape)}

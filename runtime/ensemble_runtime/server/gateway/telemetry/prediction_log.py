@@ -36,6 +36,7 @@ from ensemble_runtime.config.prediction_log import (
     format_input_column,
     format_output_column,
 )
+from ensemble_runtime.config.record_columns import has_scalar_keys, list_record_keys
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.data.storage.upload import to_location
 from ensemble_runtime.data.tables.column_values import NULL_TEXT, RowIds
@@ -43,7 +44,6 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.port import Lease, Outcome, RequestOptions
 from ensemble_runtime.server.gateway.telemetry.counters import RequestCounters
-from ensemble_runtime.server.gateway.telemetry.named_columns import add_named_columns
 from ensemble_runtime.server.shm.versions import LiveVersion
 from ensemble_runtime.util.filesystems import publish, resolve_filesystem, storage_errors
 
@@ -58,6 +58,8 @@ Cells = list[NDArray[Any] | None]
 """For each tensor column an array (rows, *shape), or None for nulls. A file is one row of bytes."""
 
 logger = logging.getLogger(__name__)
+
+_ARROW_TYPES = {ColumnType.INTEGER: pa.int64(), ColumnType.BOOLEAN: pa.bool_()}
 
 
 @dataclass(slots=True)
@@ -266,7 +268,7 @@ class PredictionLogger:
             digests = [sample.version.config.members[m].model.sha256 for sample in samples]
             columns[format_digest_column(member.name)] = repeat(digests, pa.string())
         if self._settings.include_inputs:
-            add_named_columns(columns, self._config.request_signature.inputs)
+            _add_named_columns(columns, self._config.request_signature.inputs)
         return pa.table(columns)
 
 
@@ -330,3 +332,31 @@ def _to_nested_lists(tensors: Sequence[NDArray[Any]], spec: TensorSpec) -> pa.Ar
         lengths = np.repeat(shapes[:, axis], shapes[:, :axis].prod(axis=1))
         values = pa.ListArray.from_arrays(np.append(0, lengths.cumsum()).astype(np.int32), values)
     return values
+
+
+def _add_named_columns(columns: dict[str, pa.Array], inputs: Sequence[TensorSpec]) -> None:
+    """Split the logged inputs into their columns. A name that the log itself uses gets its input's as a prefix."""
+    reserved = set(columns)
+    for spec in inputs:
+        source = format_input_column(spec.name)
+        if source not in reserved or not has_scalar_keys(spec) or columns[source].null_count:
+            continue
+        values = columns[source]
+        for _ in spec.shape:
+            values = values.flatten()
+        names = list_record_keys(spec)
+        table = values.to_numpy(zero_copy_only=False).reshape(-1, len(names))
+        for position, name in enumerate(names):
+            column_type = spec.column_types[position] if spec.column_types else None
+            column = _convert_column(table[:, position], column_type, is_text=spec.text)
+            columns[f"{source}.{name}" if name in reserved else name] = column
+
+
+def _convert_column(values: NDArray[Any], column_type: ColumnType | None, *, is_text: bool) -> pa.Array:
+    if is_text:
+        has_empty_nulls = column_type not in (None, ColumnType.TEXT)
+        return pa.array(values, pa.string(), mask=values == "" if has_empty_nulls else None)
+    numbers = pa.array(values, from_pandas=True)  # NaN becomes null
+    if column_type in _ARROW_TYPES and values.dtype.kind == "f":
+        return numbers.cast(_ARROW_TYPES[column_type])
+    return numbers

@@ -48,7 +48,7 @@ from ensemble_runtime.server.workers.transform.program import (
     prepare_process,
     start_app,
 )
-from ensemble_runtime.server.workers.transform.records import RecordRunner
+from ensemble_runtime.server.workers.transform.record_runner import RecordRunner
 from ensemble_runtime.server.workers.transform.session import WorkerSession
 from ensemble_runtime.util.fork_safety import ForkWatch
 from ensemble_runtime.util.shared_imports import reseed_libraries

@@ -12,7 +12,7 @@ from ensemble_runtime.server.explanations.background import encode_background, r
 from ensemble_runtime.server.explanations.permutations import Background, Walks
 from ensemble_runtime.server.gateway.errors import RequestError
 from ensemble_runtime.server.gateway.explain.runner import ChunkSizer
-from ensemble_runtime.server.gateway.protocol.explain_request import read_explained_output
+from ensemble_runtime.server.gateway.protocol.parameters import read_explained_output
 from support.shapley import explain_exactly
 
 

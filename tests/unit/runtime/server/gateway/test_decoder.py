@@ -17,7 +17,7 @@ from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
 from ensemble_runtime.server.dispatch.port import COMPLETE
 from ensemble_runtime.server.gateway.body import BodyReader
 from ensemble_runtime.server.gateway.errors import RequestError
-from ensemble_runtime.server.gateway.protocol import matching, packing
+from ensemble_runtime.server.gateway.protocol import decoder, packing
 from ensemble_runtime.server.gateway.protocol.columns import Field, InputPart
 from ensemble_runtime.server.gateway.service import InferenceService
 from ensemble_runtime.util.wire_elements import encode_texts
@@ -185,8 +185,8 @@ def test_packing_changes_no_result_and_no_error(configure: Configure, monkeypatc
 def test_columns_are_matched_once_and_not_cast_one_by_one(
     configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    select = Mock(wraps=matching.select_columns)
-    monkeypatch.setattr(matching, "select_columns", select)
+    select = Mock(wraps=decoder.select_columns)
+    monkeypatch.setattr(decoder, "select_columns", select)
     monkeypatch.delattr(InputPart, "write")
     texts = {"name": "t", "datatype": "BYTES", "shape": [2], "columns": ["c", "d"], "columnTypes": ["Category", "Date"]}
     service = create_service(configure, [NAMED | {"columnTypes": ["Float", "Boolean"]}, texts])
@@ -220,13 +220,13 @@ def test_cached_match_hides_no_error(configure: Configure) -> None:
 
 
 def test_cache_of_matches_is_bounded() -> None:
-    matcher = matching.FieldMatcher([TensorSpec.model_validate(NAMED)])
+    matcher = decoder.FieldMatcher([TensorSpec.model_validate(NAMED)])
     field = Field((1,), None, [1])
     matcher.match(dict.fromkeys(["a", "b", "long" * 50_000], field))
     assert len(matcher) == 0
-    for number in range(3 * matching.MAX_CACHED_MATCHES):
+    for number in range(3 * decoder.MAX_CACHED_MATCHES):
         assert matcher.match(dict.fromkeys(["a", "b", f"extra {number}"], field)).names == (["a", "b"],)
-        assert 0 < len(matcher) <= matching.MAX_CACHED_MATCHES
+        assert 0 < len(matcher) <= decoder.MAX_CACHED_MATCHES
 
 
 @pytest.mark.parametrize("revision", [None, "r2"])

@@ -9,8 +9,7 @@ import pytest
 
 from ensemble_runtime.server.dispatch.port import OverloadedError
 from ensemble_runtime.server.gateway.admission import AdmissionQueue
-from ensemble_runtime.server.gateway.analysis import compute_pause, wait_for_lease
-from ensemble_runtime.server.gateway.analysis_rate import RateMeter
+from ensemble_runtime.server.gateway.analysis import RateMeter, compute_pause, wait_for_lease
 from ensemble_runtime.server.gateway.items.analysis import count_round_requests
 from ensemble_runtime.server.shm.analysis_table import MAX_MIRRORED_REQUESTS
 

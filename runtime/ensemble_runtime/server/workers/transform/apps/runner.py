@@ -19,7 +19,7 @@ from ensemble_runtime.server.workers.transform.apps.responses import ResponseFra
 from ensemble_runtime.server.workers.transform.cell_members import CellMembers
 from ensemble_runtime.server.workers.transform.gpu import check_context
 from ensemble_runtime.server.workers.transform.program import Program
-from ensemble_runtime.server.workers.transform.records import RecordRunner
+from ensemble_runtime.server.workers.transform.record_runner import RecordRunner
 from ensemble_runtime.server.workers.transform.session import WorkerSession
 
 logger = logging.getLogger(__name__)

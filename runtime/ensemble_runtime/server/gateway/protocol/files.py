@@ -1,15 +1,18 @@
-"""Request bodies that are image files.
+"""Reads the files in requests: bodies that are images, and the names and media types that clients state.
 
-Parsing reads only the image's header. The pixels are decoded once the request has its arena rows, so that queued
-requests hold no decoded images.
+A small image file may hold a huge photo, so parsing reads only its header. The pixels are decoded once the request has
+its arena rows, so that queued requests hold no decoded images. Names and media types only pass through, and a transform
+worker checks them.
 """
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
+from aiohttp.multipart import content_disposition_filename, parse_content_disposition
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, TensorSpec
@@ -20,6 +23,9 @@ from ensemble_runtime.util.images.layouts import PIXEL_RANGES, ImageLayout, infe
 
 PIXELS_PER_MIB = 500_000
 """The pixel limit for each MiB of `serving.maxBodyMib`."""
+
+FILENAME_PARAMETER = "filename"
+"""A parameter of the URL's query, or of an input tensor."""
 
 
 def is_image(body: bytes | bytearray | memoryview) -> bool:
@@ -113,3 +119,43 @@ def read_image_header(
             raise bad_request("image: got {} pixels, expected {}; resize it or add ?resize=true".format(*sizes))
         hint = "the image was resized from {} to {} pixels".format(*sizes)
     return EncodedImage(data, layout, pixels, layout.get_row_shape(size), hint)
+
+
+class FileLabel(NamedTuple):
+    """Each part is empty unless the client has stated it."""
+
+    name: str = ""
+    media_type: str = ""
+
+
+NO_LABEL = FileLabel()
+
+
+def read_body_label(headers: Mapping[str, str], query: Mapping[str, str]) -> FileLabel:
+    """Return the label of a body, in case it is a file.
+
+    Raises:
+        RequestError: 400 if the name has an unknown encoding.
+    """
+    name = query.get(FILENAME_PARAMETER)
+    disposition = headers.get("Content-Disposition")
+    if disposition and not name:
+        try:
+            with warnings.catch_warnings(action="ignore"):  # aiohttp warns about each malformed header
+                name = content_disposition_filename(parse_content_disposition(disposition)[1])
+        except (LookupError, ValueError):
+            raise bad_request('Content-Disposition: expected attachment; filename="NAME", in UTF-8') from None
+    return FileLabel(name or "", headers.get("Content-Type", ""))
+
+
+def read_tensor_labels(tensor: Mapping[str, Any], rows: int) -> list[FileLabel]:
+    """Return the label of each file in an input tensor.
+
+    Raises:
+        RequestError: 400 unless its parameter is one name for all files, or has one for each.
+    """
+    stated = (tensor.get("parameters") or {}).get(FILENAME_PARAMETER, "")
+    names = stated if isinstance(stated, list) else [stated] * rows
+    if len(names) != rows or not all(isinstance(name, str) for name in names):
+        raise bad_request(f"inputs: '{tensor['name']}': {FILENAME_PARAMETER}: expected a string, or one for each file")
+    return list(map(FileLabel, names))
