@@ -65,6 +65,10 @@ class RunningPod:
     def is_available(self) -> bool:
         return self.ready and not self.deleting
 
+    @property
+    def is_live(self) -> bool:
+        return not self.deleting and not self.ended
+
 
 @dataclass(frozen=True, slots=True)
 class RolloutLimits:
@@ -143,6 +147,13 @@ def _find_move(pod_set: DesiredPodSet, old: Sequence[RunningPod]) -> _Move | Non
     return _Move(is_lost, is_draining) if is_lost or is_draining else None
 
 
+def _has_begun_move(pod_set: DesiredPodSet, pods: Sequence[RunningPod]) -> bool:
+    """Return whether a set exists beside serving pods of its revision, as after a drain that was called off."""
+    live = [pod for pod in pods if pod.is_live]
+    has_one_revision = {pod.revision for pod in live} == {pod_set.revision}
+    return has_one_revision and _is_serving(live) and any(_is_in_set(pod, pod_set) for pod in live)
+
+
 def _is_blocking(pod: RunningPod, pod_set: DesiredPodSet) -> bool:
     """Return whether a pod of another set must be gone before this set can start."""
     holds_spare_device = pod.unhealthy and not pod.stuck  # see `RunningPod.unhealthy`
@@ -167,7 +178,7 @@ class _StepBuilder:
         self._holders: dict[Slot, set[int]] = defaultdict(set)
         for pod in self._pods:
             self._by_replica[pod.replica].append(pod)
-            if not pod.ended and not pod.deleting:
+            if pod.is_live:
                 for slot in pod.devices:
                     self._holders[slot].add(pod.replica)
         self._replicas = {pod_set.replica for pod_set in wanted}
@@ -232,7 +243,7 @@ class _StepBuilder:
 
         # 4. Some old pods must be gone before the new ones can start.
         blocking = [pod for pod in others if _is_blocking(pod, pod_set)]
-        must_stop = self._list_pods_to_stop(old, blocking, move)
+        must_stop = self._list_pods_to_stop(pod_set, old, blocking, move)
         if must_stop:
             self._must_stop.append(must_stop)
         elif not blocking:
@@ -253,13 +264,15 @@ class _StepBuilder:
         return kept
 
     def _list_pods_to_stop(
-        self, old: list[RunningPod], blocking: list[RunningPod], move: _Move | None
+        self, pod_set: DesiredPodSet, old: list[RunningPod], blocking: list[RunningPod], move: _Move | None
     ) -> list[RunningPod]:
         """Return the old pods that must stop first: each set with a blocking pod, and with Recreate all of them."""
         blocking_sets = {(pod.revision, pod.plan) for pod in blocking}
         conflicting = [pod for pod in old if (pod.revision, pod.plan) in blocking_sets]
-        can_surge_for_drain = move is not None and move.is_draining and not _is_serving(conflicting)
-        if self._strategy is Strategy.RECREATE and not can_surge_for_drain:
+        is_draining = move is not None and move.is_draining
+        is_moving = is_draining or _has_begun_move(pod_set, self._by_replica[pod_set.replica])
+        can_surge_for_move = is_moving and not _is_serving(conflicting)
+        if self._strategy is Strategy.RECREATE and not can_surge_for_move:
             return old
         return conflicting
 
@@ -308,7 +321,7 @@ class _StepBuilder:
         """Return the desired revision, and those of these replicas' pods."""
         revisions = {pod_set.revision for pod_set in self._wanted}
         for pod in self._pods:
-            if pod.replica in replicas and not pod.deleting and not pod.ended:
+            if pod.replica in replicas and pod.is_live:
                 revisions.add(pod.revision)
         return revisions
 

@@ -67,6 +67,22 @@ def test_move_outlasts_the_retries_of_cluster_autoscaler(fleet):
     assert fleet.list_serving_nodes("model") == ["home-1"]
 
 
+@pytest.mark.parametrize("strategy", ["RollingUpdate", "Recreate", "OnDelete"])
+def test_drain_that_is_called_off_stops_no_replica_before_its_successor_serves(fleet, strategy):
+    cluster, _ = serve(fleet, nodes=1, kind="CPU", replicas=3, rollout={"strategy": strategy})
+    fleet.add_node("spare", labels=fleet.nodes.machines["home-0"].labels)
+    cluster.download_seconds = 100
+    fleet.cordon("home-0")
+    fleet.run(20)
+
+    fleet.cordon("home-0", is_cordoned=False)
+
+    for _ in range(15):
+        fleet.run(10, round_seconds=10)
+        assert len(fleet.list_endpoints("model")) >= 3
+    assert fleet.list_serving_nodes("model") == ["spare"] * 3
+
+
 @pytest.mark.parametrize("obstacle", ["no node", "maxSurge", "quota"])
 def test_eviction_proceeds_if_no_replacement_can_start(fleet, obstacle):
     rollout = {"maxSurge": 0, "maxUnavailable": 1} if obstacle == "maxSurge" else {}
