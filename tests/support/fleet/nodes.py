@@ -225,7 +225,7 @@ class Nodes:
     def _bind(self, pod: Body, container: Container) -> None:
         uid = pod["metadata"]["uid"]
         self.containers[uid] = container
-        status = {"phase": "Pending", "podIP": uid, "conditions": []}
+        status = {"phase": "Pending", "podIP": uid, "conditions": [self._build_condition("PodScheduled", "True")]}
         self._api.update(pod, {"spec": {"nodeName": container.machine.name}, "status": status})
 
     def _terminate(self, pod: Body, container: Container | None) -> None:
@@ -282,7 +282,7 @@ class Nodes:
         running = {"name": "runtime", "started": True, "restartCount": container.failures, "state": {"running": {}}}
         status: Body = {"phase": "Running", "containerStatuses": [running]}
         if is_available(pod) != is_ready:
-            status["conditions"] = [self._build_ready(str(is_ready))]
+            status["conditions"] = self._replace_ready(pod, str(is_ready))
         if not status.items() <= pod["status"].items():
             self._api.update(pod, {"status": status})
 
@@ -311,8 +311,13 @@ class Nodes:
             members.update(member for _, member, _ in labels.parse_cells(shard["metadata"]["annotations"]))
         return len(members) == len(ensemble["spec"]["members"])
 
-    def _build_ready(self, status: str) -> Body:
-        return {"type": "Ready", "status": status, "lastTransitionTime": self._api.now.isoformat()}
+    def _build_condition(self, kind: str, status: str) -> Body:
+        return {"type": kind, "status": status, "lastTransitionTime": self._api.now.isoformat()}
+
+    def _replace_ready(self, pod: Body, status: str) -> list[Body]:
+        """Return a pod's conditions with a new Ready condition."""
+        others = [condition for condition in pod["status"]["conditions"] if condition["type"] != "Ready"]
+        return [*others, self._build_condition("Ready", status)]
 
     def _crash(self, pod: Body, container: Container, ended: Body) -> None:
         waiting = {
@@ -323,7 +328,7 @@ class Nodes:
         }
         status: Body = {"phase": "Running", "containerStatuses": [waiting]}
         if is_available(pod):
-            status["conditions"] = [self._build_ready("False")]
+            status["conditions"] = self._replace_ready(pod, "False")
         self._api.update(pod, {"status": status})
         self._back_off(container)
 

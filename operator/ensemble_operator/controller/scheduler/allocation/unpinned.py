@@ -55,13 +55,27 @@ def can_be_unpinned(spec: EnsembleSpec, constraints: NodeConstraints, cluster: C
 
 
 def find_node_for_pending_pod(snapshot: Snapshot, request: DeviceRequest, index: int) -> ReplicaPlacement | None:
-    """Return the plan of a replica's unscheduled pod on an existing node that has capacity for it, or None."""
+    """Return the plan of a replica's unscheduled pod on an existing node that has capacity for it, or None.
+
+    An avoided node is the last choice. A new pod would get the same one, but lose the place in a queue, and restart
+    the deadline for which evictions wait.
+    """
     pending = _recover_pending_plan(snapshot, request, index)
     if pending is None:
         return None
     # The quota has already counted the pod.
     unlimited = replace(request, constraints=replace(request.constraints, millis=None))
-    for name, offer in sorted(snapshot.free.offers_for_new_pod(unlimited).items()):
+    for attempt in unlimited.list_attempts():
+        placed = _book_on_first_node(snapshot, attempt, pending)
+        if placed is not None:
+            return placed
+    return None
+
+
+def _book_on_first_node(
+    snapshot: Snapshot, request: DeviceRequest, pending: ReplicaPlacement
+) -> ReplicaPlacement | None:
+    for name, offer in sorted(snapshot.free.offers_for_new_pod(request).items()):
         node = snapshot.free.nodes[name]
         cores = sum(number for kind, number in offer if kind.type == pending.devices[0].type)
         if cores < len(pending.devices) or node.pool is not None or request.constraints.requires_gpu(node):

@@ -152,6 +152,33 @@ def test_update_in_a_full_queue_is_otherwise_rolled_back(fleet):
     assert fleet.get_status("model")["reason"] == "RolledBack"
 
 
+def test_pod_keeps_its_place_in_a_queue_while_a_sibling_is_overdue_on_the_only_node(fleet):
+    cluster = serve(fleet, cores=4, rollout={"progressTimeoutSeconds": 90})
+    cluster.queue_millis = 2000
+    cluster.download_seconds = 400
+    fleet.edit("model", replicas=3)
+    fleet.run(30)
+    (queued,) = [pod for pod in fleet.list_pods("model") if "nodeName" not in pod["spec"]]
+
+    fleet.run(120, round_seconds=10)
+
+    assert queued in fleet.list_pods("model")
+
+
+def test_pod_that_leaves_a_queue_gets_the_whole_deadline(fleet):
+    cluster = serve(fleet, cores=4, rollout={"progressTimeoutSeconds": 90})
+    cluster.add_node()
+    cluster.queue_millis = 1000
+    cluster.download_seconds = 60
+    fleet.edit("model", replicas=2)
+    fleet.run(200, round_seconds=10)
+
+    cluster.queue_millis = 2000
+    fleet.run(90, round_seconds=10)
+
+    assert len(fleet.list_endpoints("model")) == len(fleet.api.created_pods) == 2
+
+
 def reject_pods(fleet, is_rejected, message="denied by a policy"):
     def admit(pod):
         if is_rejected(pod):
