@@ -158,8 +158,11 @@ class _Side:
         result = self._wait(step.spec, step.restart_round)
         return replace(result, is_blocked=self.cluster.has_timed_out, drained_pods=drained_pods, could_move=could_move)
 
-    def recover(self, spec: Spec) -> Result:
-        """Remove the obstacles, and let the autoscaler remove nodes once the workload has this spec."""
+    def recover(self, spec: Spec, *, may_start_down: bool = False) -> Result:
+        """Remove the obstacles, and let the autoscaler remove nodes once the workload has this spec.
+
+        With `may_start_down`, the time until its first endpoint is no gap.
+        """
         self.cluster.remove_other_teams()
         for node in self.cluster.list_nodes():
             self.fleet.set_device_plugin(node, is_down=False)
@@ -167,18 +170,21 @@ class _Side:
         self.cluster.queue_millis = math.inf
         self.fleet.set_host_quota(NAME, cpu=1_000_000)
         self.apply(spec)
-        first = self._wait(spec)
+        first = self._wait(spec, may_start_down=may_start_down)
         self.cluster.may_scale_down = True
         second = self._wait(spec)
         return replace(second, has_gap=first.has_gap or second.has_gap)
 
-    def _wait(self, spec: Spec, restart_round: int | None = None) -> Result:
+    def _wait(self, spec: Spec, restart_round: int | None = None, *, may_start_down: bool = False) -> Result:
         has_gap = False
+        must_serve = not may_start_down
         quiet_rounds = 0
         for number in range(_MAX_ROUNDS):
             before = self.fleet.api.list_objects("Pod")
             self.run_round(restarts=number == restart_round)
-            has_gap |= not self.list_endpoints()
+            is_serving = bool(self.list_endpoints())
+            must_serve |= is_serving
+            has_gap |= must_serve and not is_serving
             quiet_rounds = quiet_rounds + 1 if self.fleet.api.list_objects("Pod") == before else 0
             is_done = quiet_rounds >= 2 and self._is_updated(spec) and self.cluster.is_at_rest
             if is_done or (quiet_rounds >= _STUCK_ROUNDS and self.cluster.is_at_rest):
@@ -328,7 +334,9 @@ def compare_with_deployment(fleet: Fleet, seed: int, log: Callable[[str], None])
         if all(result.is_updated for result in results):
             spec = step.spec
         log(f"{fleet.api.seconds:6g} s: {results}")
-        recovered = ours.recover(spec), theirs.recover(spec)
+        # An eviction must end even if no replacement can start. The Deployment then serves only because it blocks it.
+        may_start_down = results[1].is_blocked and results[0].endpoints == 0
+        recovered = ours.recover(spec, may_start_down=may_start_down), theirs.recover(spec)
         has_undone_update = results[0].is_updated and not results[1].is_updated
         violated += _compare(*recovered, may_trade_gap=False) if not has_undone_update else ()
         nodes = len(ours.fleet.nodes.machines), len(theirs.fleet.nodes.machines)
