@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
+from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import parse_quantity
 from ensemble_operator.inventory.unpinned import is_unpinned
 from ensemble_operator.inventory.usage import compute_pod_requests
@@ -100,14 +101,13 @@ def build_replica_objects(
     objects = []
     for part, config in build_pod_configs(ensemble, plan, digests, name_pod):
         fetches = model_volumes.plan_fetch_steps(_list_members_to_fetch(ensemble, part, digests, plan))
-        data = {CONFIG_FILE: config.model_dump_json(by_alias=True, exclude_defaults=True)}
-        data |= {fetch.file: fetch.request for fetch in fetches}
+        data = _build_config_files(config, fetches)
         config_hash = hash_json(data, 10)
         name, config_name = name_pod(part), make_config_map_name(owner.name, config_hash)
         objects.append(
             build_config_map(owner.metadata(config_name, common_labels | {labels.CONFIG: config_hash}), data)
         )
-        claimed = [device for device in part.of(DeviceKind.GPU) if device.driver and device.share is None]
+        claimed = _list_gpus_to_claim(part)
         if claimed:
             objects.append(build_claim_template(owner.metadata(name, common_labels), claimed, settings))
 
@@ -166,6 +166,17 @@ def build_replica_objects(
         metadata = owner.metadata(name, pod_labels, annotations)
         objects.append(template.to_pod(metadata))
     return objects
+
+
+def _build_config_files(config: RuntimeConfig, fetches: Iterable[model_volumes.FetchStep]) -> dict[str, str]:
+    """Return the content of a pod's ConfigMap, by file name."""
+    files = {CONFIG_FILE: config.model_dump_json(by_alias=True, exclude_defaults=True)}
+    return files | {fetch.file: fetch.request for fetch in fetches}
+
+
+def _list_gpus_to_claim(part: PodPlan) -> list[Device]:
+    """Return the whole GPUs that a pod gets through DRA."""
+    return [device for device in part.of(DeviceKind.GPU) if device.driver and device.share is None]
 
 
 def _add_scheduling_hints(template: PodTemplate, plan: Plan, sibling_labels: labels.Labels) -> None:
