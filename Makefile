@@ -343,6 +343,9 @@ bench-cuda-provider: $(DEV_READY) ## Engines, captures and memory of real archit
 bench-planner: $(DEV_READY) ## Gain of the planner over its baseline, over many random problems
 	$(BIN)/python -m benchmarks.planner.planner_sweep $(ARGS)
 
+bench-simplex: $(DEV_READY) ## Planning time with the planner's simplex solver, compared with SciPy's HiGHS
+	$(BIN)/python -m benchmarks.planner.simplex $(ARGS)
+
 clean: ## Remove caches and the demo's models, but keep .venv
 	rm -rf examples/digits/build build/digits-torch .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find $(CODE) -name __pycache__ -type d -prune -exec rm -rf {} +

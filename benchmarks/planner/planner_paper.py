@@ -21,6 +21,15 @@ HEAVY_GIB = (8.0, 12.0)
 """Memory range of large members in GiB, at batch size 64."""
 
 
+def build_paper_problem(count: int, gpus: int, kind: str = "mixed", seed: int = 0) -> Problem:
+    """Return `count` large members on GPUs that are "alike" or "mixed", with one CPU device for every four."""
+    random = np.random.default_rng([count, gpus, seed])
+    kinds = ["fast-40g"] if kind == "alike" else ["fast-40g", "middle-24g", "slow-16g"]
+    types = [kinds[i % len(kinds)] for i in range(gpus)] + ["cpu-8"] * max(1, gpus // 4)
+    sizes = random.uniform(*HEAVY_GIB, count).tolist()
+    return Problem(devices(types, per_node=8), members(random, sizes))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, default=3, help="draws of each case")
@@ -31,12 +40,8 @@ def main() -> None:
         for gpus in (1, 2, 4, 8, 16):
             for kind in ("alike", "mixed"):
                 for seed in range(options.seeds):
-                    random = np.random.default_rng([count, gpus, seed])
-                    kinds = ["fast-40g"] if kind == "alike" else ["fast-40g", "middle-24g", "slow-16g"]
-                    types = [kinds[i % len(kinds)] for i in range(gpus)] + ["cpu-8"] * max(1, gpus // 4)
-                    sizes = random.uniform(*HEAVY_GIB, count).tolist()
-                    problem = Problem(devices(types, per_node=8), members(random, sizes))
-                    name = f"{count:7d} {gpus:4d} {len(types) - gpus:4d}  {kind:8s} {seed:4d}"
+                    problem = build_paper_problem(count, gpus, kind, seed)
+                    name = f"{count:7d} {gpus:4d} {len(problem.devices) - gpus:4d}  {kind:8s} {seed:4d}"
                     start = time.perf_counter()
                     try:
                         plan = make_plan(problem)

@@ -1,8 +1,8 @@
 """A primal simplex solver for the linear program that `throughput` describes.
 
 It works on a condensed dictionary. One cell per member is eliminated, which leaves cells - members + 1 columns,
-typically 10 to 20. A solve takes a fraction of a millisecond, compared with several for a general solver. The search
-uses the dual prices to prune moves.
+typically 10 to 20. The search solves thousands of such programs, and uses the dual prices to prune moves.
+`benchmarks/results/simplex.md` compares the planning time with SciPy's HiGHS.
 """
 
 from __future__ import annotations
