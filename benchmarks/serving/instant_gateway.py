@@ -14,7 +14,7 @@ import uvloop
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.server.dispatch.port import COMPLETE, Health, Outcome, RequestOptions
+from ensemble_runtime.server.dispatch.port import COMPLETE, Health, InferenceOutcome, RequestOptions
 from ensemble_runtime.server.gateway.server import serve
 from ensemble_runtime.server.supervise.listeners import Listeners
 
@@ -69,7 +69,7 @@ class InstantPipeline:
         self._next = first + rows
         return InstantLease(self._data[first * COLUMNS * 4 :], rows)
 
-    def submit(self, lease: InstantLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: InstantLease, options: RequestOptions, done: Callable[[InferenceOutcome], None]) -> None:
         """Complete the request without computing anything."""
         self._loop.call_soon(done, COMPLETE)
 

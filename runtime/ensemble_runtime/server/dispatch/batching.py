@@ -42,7 +42,7 @@ from ensemble_runtime.server.dispatch.overtaking import LARGE_REQUEST_ROWS, Over
 from ensemble_runtime.server.dispatch.port import (
     COMPLETE,
     Health,
-    Outcome,
+    InferenceOutcome,
     OverloadedError,
     RequestOptions,
     RequestTooLargeError,
@@ -225,12 +225,16 @@ class Batcher:
         self._held[0] += 1
         return lease
 
-    def submit(self, lease: RowLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: RowLease, options: RequestOptions, done: Callable[[InferenceOutcome], None]) -> None:
         """See `port.Pipeline.submit`."""
         self.submit_to(self.current, lease, options, done)
 
     def submit_to(
-        self, pipeline: VersionedPipeline, lease: RowLease, options: RequestOptions, done: Callable[[Outcome], None]
+        self,
+        pipeline: VersionedPipeline,
+        lease: RowLease,
+        options: RequestOptions,
+        done: Callable[[InferenceOutcome], None],
     ) -> None:
         """Submit a request under the version of `pipeline`."""
         slot, rows = lease.slot, lease.rows

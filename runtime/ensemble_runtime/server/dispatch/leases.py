@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.models.combine.disagreement import SIGNALS
-from ensemble_runtime.server.dispatch.port import Outcome, Trace, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, TraceHooks, Verdict
 from ensemble_runtime.server.shm.arena import SERVICES, Arena
 from ensemble_runtime.server.shm.codes import (
     ARRIVED,
@@ -168,10 +168,10 @@ class RowLease:
     """Whether the request was sampled to measure the agreement of non-shadow members."""
     members: Sequence[int] | None = None
     """The members that the request is sent to; None: all."""
-    done: Callable[[Outcome], None] | None = None
+    done: Callable[[InferenceOutcome], None] | None = None
     on_free: Callable[[RowLease], None] | None = None
     """Called before the rows are reused, when the shadow members have finished too."""
-    trace: Trace | None = None
+    trace: TraceHooks | None = None
     released: bool = False
     settled: bool = True
     """Whether no cell can write the rows any more."""
@@ -227,12 +227,12 @@ class RowLease:
         return view_packed_rows(area, stride, spec.numpy, shape, self.base, self.base, self.rows)
 
 
-def read_outcome(arena: Arena, lease: RowLease, verdict: int) -> Outcome:
+def read_outcome(arena: Arena, lease: RowLease, verdict: int) -> InferenceOutcome:
     """Return which members a request is missing and why, given the combiner's verdict or the gateway's timeout."""
     members, status = arena.config.members, arena.status[:, lease.base : lease.base + lease.rows]
     timed_out = verdict == TIMED_OUT
     if timed_out and not arena.service_pids[_COMBINER]:
-        return Outcome(Verdict.INTERRUPTED, {})
+        return InferenceOutcome(Verdict.INTERRUPTED, {})
     combined = [m for m, member in enumerate(members) if not member.shadow] if lease.members is None else lease.members
     if verdict == DONE_PARTIAL:
         missing = [m for m in combined if not arena.requests.used[lease.slot, m]]
@@ -240,10 +240,10 @@ def read_outcome(arena: Arena, lease: RowLease, verdict: int) -> Outcome:
         missing = [m for m in combined if ((status[m] != ARRIVED) if timed_out else (status[m] > ARRIVED)).any()]
     reasons = {members[m].name: _describe_failure(arena, m, status[m]) for m in missing}
     if verdict == DONE_PARTIAL:
-        return Outcome(Verdict.PARTIAL, reasons)
+        return InferenceOutcome(Verdict.PARTIAL, reasons)
     if not reasons:  # all members succeeded, but the combination failed
         reasons = {"combination": REASONS[0] if timed_out else f"{REASONS[RAISED]} ({arena.combiner_error.get()})"}
-    return Outcome(Verdict.TIMED_OUT if timed_out else Verdict.MEMBER_FAILED, reasons)
+    return InferenceOutcome(Verdict.TIMED_OUT if timed_out else Verdict.MEMBER_FAILED, reasons)
 
 
 def _describe_failure(arena: Arena, member: int, status: NDArray[np.uint8]) -> str:

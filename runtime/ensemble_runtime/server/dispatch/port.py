@@ -35,7 +35,7 @@ class Verdict(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class InferenceOutcome:
     """The result of a request. `missing` maps each member that is not in the response to the reason."""
 
     verdict: Verdict
@@ -59,7 +59,7 @@ class Outcome:
         return self is COMPLETE or self.verdict in (Verdict.COMPLETE, Verdict.PARTIAL)
 
 
-COMPLETE = Outcome(Verdict.COMPLETE, {})
+COMPLETE = InferenceOutcome(Verdict.COMPLETE, {})
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,7 @@ class MemberBatch:
     """Time at which the batch finished or failed; 0 if it has not."""
 
 
-class Trace(Protocol):
+class TraceHooks(Protocol):
     """The tracing hooks of one request."""
 
     context: TraceContext
@@ -123,7 +123,7 @@ class RequestOptions:
     """With `only`: the (first, count) ranges of rows to process; None: all."""
     cascade: bool = True
     """Whether early exit is allowed, if the ensemble is a cascade."""
-    trace: Trace | None = None
+    trace: TraceHooks | None = None
     outputs: tuple[int, ...] | None = None
     """With transforms: the indices of the request signature's outputs that will be read; None: the default ones."""
     computed: tuple[str, ...] = ()
@@ -160,7 +160,7 @@ class Lease(Protocol):
         """Return a combined output of shape (rows, *shape). The view is valid until `release`."""
 
     def member_output(self, member: str, index: int) -> NDArray[np.generic]:
-        """Return one member's output, in the same shape. The member must not be in `Outcome.missing`."""
+        """Return one member's output, in the same shape. The member must not be in `InferenceOutcome.missing`."""
 
     def disagreement(self) -> dict[str, NDArray[np.float32]]:
         """Return variance, predictive_entropy, mutual_information and vote_margin per row, if they were requested."""
@@ -322,7 +322,7 @@ class Pipeline(Protocol[L]):
             RequestTooLargeError: The request can never fit.
         """
 
-    def submit(self, lease: L, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: L, options: RequestOptions, done: Callable[[InferenceOutcome], None]) -> None:
         """Send a filled lease to the members; the event loop calls `done` once, unless the lease is cancelled first."""
 
     def cancel(self, lease: L) -> None:

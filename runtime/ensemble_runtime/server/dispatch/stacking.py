@@ -12,7 +12,7 @@ import numpy as np
 from ensemble_runtime.config.stacking import is_stacked, list_levels, request_inputs
 from ensemble_runtime.models.members.stacked_inputs import StackedInput
 from ensemble_runtime.server.dispatch.leases import RowLease
-from ensemble_runtime.server.dispatch.port import Health, Outcome, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import Health, InferenceOutcome, Pipeline, RequestOptions, Verdict
 
 
 def add_stacking(pipeline: Pipeline[RowLease]) -> Pipeline[RowLease]:
@@ -54,7 +54,7 @@ class StackedPipeline:
         """See `port.Pipeline.lease`."""
         return self.pipeline.lease(rows, [*shapes, *self._stacked_shapes])
 
-    def submit(self, lease: RowLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: RowLease, options: RequestOptions, done: Callable[[InferenceOutcome], None]) -> None:
         """See `port.Pipeline.submit`."""
         for index in self.stacked_inputs:
             # A NaN that an earlier request has left here would excuse a member that returns NaN.
@@ -81,7 +81,7 @@ class _StackedRequest:
     stack: StackedPipeline
     lease: RowLease
     options: RequestOptions
-    done: Callable[[Outcome], None]
+    done: Callable[[InferenceOutcome], None]
     started: float
     level: int = 0
     """The index of the level that has the request."""
@@ -104,7 +104,7 @@ class _StackedRequest:
         )
         stack.pipeline.submit(self.lease, options, self.done if is_last else self._advance)
 
-    def _advance(self, outcome: Outcome) -> None:
+    def _advance(self, outcome: InferenceOutcome) -> None:
         if outcome.missing or not outcome.answered:
             # The lease has no combined output yet, so the request cannot have a partial response.
             self.done(replace(outcome, verdict=Verdict.MEMBER_FAILED) if outcome.answered else outcome)

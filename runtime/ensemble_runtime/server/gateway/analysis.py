@@ -30,7 +30,7 @@ from ensemble_runtime.models.evaluation.live_agreement import MirrorResult, Vers
 from ensemble_runtime.server.dispatch.batching import Batcher, VersionedPipeline
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.overtaking import OVERTAKING_PRIORITY
-from ensemble_runtime.server.dispatch.port import Outcome, OverloadedError, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OverloadedError, RequestOptions, Verdict
 from ensemble_runtime.server.dispatch.stacking import add_stacking
 from ensemble_runtime.server.gateway.admission import AdmissionQueue
 from ensemble_runtime.server.gateway.service import InferenceService
@@ -261,7 +261,7 @@ class RowMirror(Mirror):
         lease: RowLease = await wait_for_lease(self._service.queue, allocate, pipeline.cancel)
         timer = self._timers[0]
         config, nanoseconds = pipeline.config, self._table.nanoseconds[timer]
-        done: asyncio.Queue[Outcome] = asyncio.Queue()
+        done: asyncio.Queue[InferenceOutcome] = asyncio.Queue()
         try:
             for i, parts in enumerate(zip(*rows, strict=True)):
                 lease.input(i)[:] = b"".join(parts)

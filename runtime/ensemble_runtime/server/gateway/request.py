@@ -15,7 +15,7 @@ from time import perf_counter_ns
 from typing import TYPE_CHECKING, cast
 
 from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
-from ensemble_runtime.server.dispatch.port import COMPLETE, Lease, Outcome, Verdict
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Lease, Verdict
 from ensemble_runtime.server.gateway.auth import ApiClient
 from ensemble_runtime.server.gateway.body import INLINE_BYTES, BodyBuffer, BodyReader
 from ensemble_runtime.server.gateway.errors import (
@@ -487,7 +487,7 @@ class InferenceCall:
             options = replace(options, age=age_ns / 1e9)
         if self._trace is not None:
             options = replace(options, trace=self._trace)
-        on_outcome: Callable[[Outcome], None] = self._on_outcome
+        on_outcome: Callable[[InferenceOutcome], None] = self._on_outcome
         log = service.prediction_log
         if log is not None and log.should_sample():
             options, on_outcome = log.watch(self._ensure_id(request), request.row_ids, self._lease, options, on_outcome)
@@ -557,7 +557,7 @@ class InferenceCall:
 
     # From the outcome to the response.
 
-    def _on_outcome(self, outcome: Outcome) -> None:
+    def _on_outcome(self, outcome: InferenceOutcome) -> None:
         finished = perf_counter_ns()
         self._phase = _ENCODING
         service = self._service
@@ -583,7 +583,7 @@ class InferenceCall:
         else:
             self._deliver(request, outcome, finished, self._encode(request, outcome))
 
-    def _encode(self, request: InferRequest, outcome: Outcome) -> Response | RequestError:
+    def _encode(self, request: InferRequest, outcome: InferenceOutcome) -> Response | RequestError:
         """Return the response or the error for an outcome. This may run in a thread."""
         try:
             response = None
@@ -594,12 +594,16 @@ class InferenceCall:
             return _to_request_error(error, "encode a response")
 
     def _on_encoded(
-        self, request: InferRequest, outcome: Outcome, finished: int, encoding: asyncio.Future[Response | RequestError]
+        self,
+        request: InferRequest,
+        outcome: InferenceOutcome,
+        finished: int,
+        encoding: asyncio.Future[Response | RequestError],
     ) -> None:
         self._deliver(request, outcome, finished, encoding.result())
 
     def _deliver(
-        self, request: InferRequest, outcome: Outcome, finished: int, response: Response | RequestError
+        self, request: InferRequest, outcome: InferenceOutcome, finished: int, response: Response | RequestError
     ) -> None:
         """Release the lease, count the request, and respond. `finished` is the time of the outcome."""
         service = self._service

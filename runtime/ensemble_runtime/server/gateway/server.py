@@ -32,7 +32,7 @@ from ensemble_runtime.server.gateway.protocol.layouts import INVOCATIONS_PATH
 from ensemble_runtime.server.gateway.response import refresh_date_header
 from ensemble_runtime.server.gateway.service import InferenceService, serves_app
 from ensemble_runtime.server.gateway.shard import ShardService
-from ensemble_runtime.server.gateway.telemetry.tracing import Tracer
+from ensemble_runtime.server.gateway.telemetry.tracing import RequestTracer
 from ensemble_runtime.server.gateway.updates import VersionWatcher
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.doorbells import Doorbells
@@ -279,13 +279,13 @@ def _start_prediction_log(service: InferenceService, watcher: VersionWatcher | N
         service.prediction_log = PredictionLogger(config, settings, service.counters)
 
 
-def _create_tracer(config: RuntimeConfig) -> Tracer | None:
+def _create_tracer(config: RuntimeConfig) -> RequestTracer | None:
     """Return a tracer if traces are exported or propagated to shards. OpenTelemetry is imported on demand."""
     if config.serving.tracing is None:
-        return Tracer(config, None) if config.remotes else None
+        return RequestTracer(config, None) if config.remotes else None
     from ensemble_runtime.server.gateway.telemetry.otlp import OtlpExporter
 
-    return Tracer(config, OtlpExporter(config, config.serving.tracing))
+    return RequestTracer(config, OtlpExporter(config, config.serving.tracing))
 
 
 async def _reload_credentials(

@@ -19,7 +19,13 @@ from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
 from ensemble_runtime.config.transforms.spec import find_app_options
 from ensemble_runtime.config.updates import UpdateState
-from ensemble_runtime.server.dispatch.port import Lease, Outcome, OverloadedError, Pipeline, RequestTooLargeError
+from ensemble_runtime.server.dispatch.port import (
+    InferenceOutcome,
+    Lease,
+    OverloadedError,
+    Pipeline,
+    RequestTooLargeError,
+)
 from ensemble_runtime.server.gateway.admission import AdmissionQueue, BodyMemoryBudget
 from ensemble_runtime.server.gateway.auth import ApiKeyStore
 from ensemble_runtime.server.gateway.errors import FailureReason, RequestError, bad_request, not_found, unavailable
@@ -30,7 +36,7 @@ from ensemble_runtime.server.gateway.protocol.staging import StagedInputs, Value
 from ensemble_runtime.server.gateway.response import Response, ResponseTemplate
 from ensemble_runtime.server.gateway.telemetry.counters import RequestCounters, RequestHistory
 from ensemble_runtime.server.gateway.telemetry.progress import ProgressTable
-from ensemble_runtime.server.gateway.telemetry.tracing import Tracer
+from ensemble_runtime.server.gateway.telemetry.tracing import RequestTracer
 from ensemble_runtime.server.shm.gateway_tables import GatewayTables, RecentErrors, SharedCounters
 
 if TYPE_CHECKING:
@@ -99,7 +105,7 @@ class InferenceService:
         """On a shard, the Authorization value that its head must send. Otherwise None."""
         keys = config.serving.api_keys
         self.clients = ApiKeyStore(keys, tables.clients, gateway) if keys is not None else None
-        self.tracer: Tracer | None = None
+        self.tracer: RequestTracer | None = None
         """Set if traces are exported or propagated to shards."""
         self.prediction_log: PredictionLogger | None = None
         self.explainer: ExplanationService | None = None
@@ -212,7 +218,7 @@ class UnknownCategoryReporter:
         self._is_shard = is_shard
         self._logged: set[tuple[str, str]] = set()
 
-    def annotate(self, outcome: Outcome, lease: Lease) -> Outcome:
+    def annotate(self, outcome: InferenceOutcome, lease: Lease) -> InferenceOutcome:
         """Return the outcome with the request's unknown categories, or the same object if there are none."""
         if not (outcome.answered or self._is_shard):
             return outcome

@@ -20,7 +20,7 @@ from ensemble_runtime.config.rules import is_installed, rule_traits
 from ensemble_runtime.config.sizes import row_stride
 from ensemble_runtime.models.combine.rules.base import ALL_ROWS
 from ensemble_runtime.models.combine.rules.registry import partial_accumulator
-from ensemble_runtime.server.dispatch.port import COMPLETE, Lease, Outcome, Pipeline, RequestOptions
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Lease, Pipeline, RequestOptions
 from ensemble_runtime.server.gateway.errors import bad_request
 from ensemble_runtime.server.gateway.protocol.encoder import ResponseEncoder
 from ensemble_runtime.server.gateway.protocol.parser import InferRequest, RequestParser
@@ -121,11 +121,11 @@ class ShardEncoder(ResponseEncoder):
 
     encoded_types = frozenset()
 
-    def template(self, request: InferRequest, outcome: Outcome = COMPLETE) -> ResponseTemplate | None:
+    def template(self, request: InferRequest, outcome: InferenceOutcome = COMPLETE) -> ResponseTemplate | None:
         """Return None, because the available members are only known on completion."""
         return None
 
-    def encode(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
+    def encode(self, request: InferRequest, outcome: InferenceOutcome, lease: Lease) -> Response:
         """Encode a response, even if every member failed."""
         assert isinstance(request, ShardRequest)
         shares = request.partial.shares if request.partial else {}
@@ -135,7 +135,7 @@ class ShardEncoder(ResponseEncoder):
             return self._encode_outputs(replace(request, outputs=own), outcome, lease)
         return self._encode_outputs(request, outcome, _PartialSums(lease, request.partial, summed))
 
-    def _parameters(self, request: InferRequest, outcome: Outcome) -> dict[str, Any]:
+    def _parameters(self, request: InferRequest, outcome: InferenceOutcome) -> dict[str, Any]:
         parameters: dict[str, Any] = {} if request.hint is None else {"hint": request.hint}
         if outcome.missing:
             parameters["missing"] = outcome.missing

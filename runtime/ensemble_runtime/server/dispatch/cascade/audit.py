@@ -14,7 +14,7 @@ from ensemble_runtime.models.combine.rules.base import ALL_ROWS, Array
 from ensemble_runtime.server.dispatch.cascade.arithmetic import ArithmeticRunner
 from ensemble_runtime.server.dispatch.cascade.stages import CascadeStages
 from ensemble_runtime.server.dispatch.leases import RowLease
-from ensemble_runtime.server.dispatch.port import COMPLETE, Outcome, Pipeline
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Pipeline
 
 ALARM_THRESHOLD = math.log(1e5)
 """CUSUM alarm level: at most one false alarm in 100,000 audited requests."""
@@ -119,13 +119,13 @@ class CascadeAudit:
         self._stages.prepare(self._lease, len(self._rows))
         self._pipeline.submit(self._lease, self._stages.options(self._stage, self._rows), self._handle_outcome)
 
-    def _handle_outcome(self, outcome: Outcome) -> None:
+    def _handle_outcome(self, outcome: InferenceOutcome) -> None:
         if not outcome.answered or outcome.missing:
             self._pipeline.release(self._lease)
             return
         self._arithmetic.run(self._lease, partial(self._add_stage, outcome), lambda _: self._submit())
 
-    def _add_stage(self, outcome: Outcome) -> None:
+    def _add_stage(self, outcome: InferenceOutcome) -> None:
         summed = outcome is COMPLETE and self._stages.summed_already
         self._exits.totals[self._rows] += self._stages.stage_sum(self._lease, self._stage, self._rows, summed=summed)
         self._rows = self._rows[:0]

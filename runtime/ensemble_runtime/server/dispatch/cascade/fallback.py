@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.models.combine.rules.base import ALL_ROWS, Array, Rows
 from ensemble_runtime.server.dispatch.cascade.stages import CascadeStages, bytes_by_row, to_ranges
 from ensemble_runtime.server.dispatch.leases import RowLease
-from ensemble_runtime.server.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OverloadedError, Pipeline, RequestOptions, Verdict
 
 _CAPACITY_POLL_SECONDS = 0.005
 
@@ -50,7 +50,7 @@ class FallbackQuery:
     """The event loop's time when the request arrived."""
     max_age: float
     """Seconds after the arrival at which the query stops waiting for rows."""
-    done: Callable[[PartialSum, Outcome], None]
+    done: Callable[[PartialSum, InferenceOutcome], None]
     """Receives the updated sum and the query's outcome."""
     separate_lease: RowLease | None = None
     poll: asyncio.TimerHandle | None = None
@@ -111,9 +111,9 @@ class QuorumFallback:
             query.poll = self._loop.call_later(_CAPACITY_POLL_SECONDS, partial(self.submit, query))
             return
         skipped = dict.fromkeys(query.options.only or (), "was skipped because the queue was full")
-        self._finish(query, query.lease, query.rows, Outcome(Verdict.TIMED_OUT, skipped))
+        self._finish(query, query.lease, query.rows, InferenceOutcome(Verdict.TIMED_OUT, skipped))
 
-    def _finish(self, query: FallbackQuery, lease: RowLease, rows: Rows, outcome: Outcome) -> None:
+    def _finish(self, query: FallbackQuery, lease: RowLease, rows: Rows, outcome: InferenceOutcome) -> None:
         """Add the members' outputs, which are in `rows` of `lease`, and pass the result to the request."""
         del self._queries[id(query.lease)]
         known = replace(query.known, missing={**query.known.missing, **outcome.missing})

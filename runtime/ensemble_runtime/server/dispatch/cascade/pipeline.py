@@ -27,7 +27,7 @@ from ensemble_runtime.server.dispatch.port import (
     COMPLETE,
     CascadeStatus,
     Health,
-    Outcome,
+    InferenceOutcome,
     OverloadedError,
     Pipeline,
     RequestOptions,
@@ -126,7 +126,7 @@ class CascadePipeline:
         self._overloaded = limit is not None and self.in_flight > limit
         return lease
 
-    def submit(self, lease: RowLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: RowLease, options: RequestOptions, done: Callable[[InferenceOutcome], None]) -> None:
         """See `port.Pipeline.submit`."""
         needs_all = options.individually or options.disagreement or options.min_members or options.deadline
         if options.is_background:
@@ -135,7 +135,7 @@ class CascadePipeline:
             self._submit_to_all(lease, options, done)
         elif self.bypass_until and self.loop.time() < self.bypass_until:
 
-            def answered(outcome: Outcome) -> None:
+            def answered(outcome: InferenceOutcome) -> None:
                 if outcome.missing:
                     self.bypass_until = self.loop.time() + _BYPASS_SECONDS
                 done(outcome)
@@ -147,7 +147,9 @@ class CascadePipeline:
             exits = ExitRecord(self.stages.empty_total(lease.rows)) if is_audited else None
             _CascadeRequest(self, lease, options, done, self.loop.time(), exits).submit()
 
-    def _submit_to_all(self, lease: RowLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def _submit_to_all(
+        self, lease: RowLease, options: RequestOptions, done: Callable[[InferenceOutcome], None]
+    ) -> None:
         for stage in range(len(self.stages)):
             self.counts[stage] += lease.rows
         self.pipeline.submit(lease, options, done)
@@ -222,7 +224,7 @@ class _CascadeRequest:
     cascade: CascadePipeline
     lease: RowLease
     options: RequestOptions
-    done: Callable[[Outcome], None]
+    done: Callable[[InferenceOutcome], None]
     started: float
     exits: ExitRecord | None
     """None unless the request will be audited."""
@@ -248,7 +250,7 @@ class _CascadeRequest:
         age = options.age + cascade.loop.time() - self.started
         cascade.pipeline.submit(lease, stages.options(self.stage, self.positions, options, age), self._on_stage_done)
 
-    def _on_stage_done(self, outcome: Outcome) -> None:
+    def _on_stage_done(self, outcome: InferenceOutcome) -> None:
         if outcome is not COMPLETE:
             if not outcome.answered:
                 self.done(outcome)
@@ -258,7 +260,7 @@ class _CascadeRequest:
                 return
         self.cascade.arithmetic.run(self.lease, partial(self._decide_rows, outcome), self._advance)
 
-    def _decide_rows(self, outcome: Outcome) -> bool:
+    def _decide_rows(self, outcome: InferenceOutcome) -> bool:
         """Add the stage's outputs, and return whether all rows have exited. This may run in a thread."""
         stage, rows, stages = self.stage, self.rows, self.cascade.stages
         # After a combiner restart or on a slow path, the output holds a mean instead of a sum.
@@ -344,11 +346,11 @@ class _CascadeRequest:
         for stage in range(self.stage + 1, len(stages)):
             cascade.counts[stage] += len(every)
 
-        def done(known: PartialSum, outcome: Outcome) -> None:
+        def done(known: PartialSum, outcome: InferenceOutcome) -> None:
             if outcome.answered or lacking <= 0:
                 self._finish_partial(known)
             else:
-                self.done(Outcome(outcome.verdict, dict(known.missing)))
+                self.done(InferenceOutcome(outcome.verdict, dict(known.missing)))
 
         query = FallbackQuery(self.lease, every, known, fallback, arrived=now - age, max_age=max_age, done=done)
         cascade.remaining.submit(query)
@@ -363,7 +365,7 @@ class _CascadeRequest:
             self.outputs[self.rows] = answers
         stages.write_outputs(self.lease, self.outputs)
         absent = [name for name in chain(*stages.names) if name not in known.present]
-        self.done(Outcome(Verdict.PARTIAL, {name: known.missing.get(name, REASONS[0]) for name in absent}))
+        self.done(InferenceOutcome(Verdict.PARTIAL, {name: known.missing.get(name, REASONS[0]) for name in absent}))
 
     def _finish(self) -> None:
         cascade, lease = self.cascade, self.lease

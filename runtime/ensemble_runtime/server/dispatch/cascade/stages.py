@@ -13,7 +13,7 @@ from ensemble_runtime.config.serving import Quorum
 from ensemble_runtime.models.combine.class_scores import ClassScores
 from ensemble_runtime.models.combine.early_exit import ExitThreshold, StagedSum
 from ensemble_runtime.models.combine.rules.base import ALL_ROWS, Array, Rows
-from ensemble_runtime.server.dispatch.port import COMPLETE, Lease, Outcome, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Lease, RequestOptions, Verdict
 
 _DEFAULT_OPTIONS = RequestOptions()
 
@@ -81,13 +81,13 @@ class CascadeStages:
         pairs = zip(self.shares[:-1], each, strict=True)
         return [self.rule.bar(share, threshold, widened=widened) for share, threshold in pairs]
 
-    def outcomes(self, agreement: float | None = None) -> list[Outcome]:
+    def outcomes(self, agreement: float | None = None) -> list[InferenceOutcome]:
         """Return the outcome for each possible last stage; `agreement` is the reduced target under load."""
         all_members = len(self._used[-1])
         return [
             COMPLETE
             if len(used) == all_members and agreement is None
-            else Outcome(Verdict.COMPLETE, {}, used, agreement=agreement)
+            else InferenceOutcome(Verdict.COMPLETE, {}, used, agreement=agreement)
             for used in self._used
         ]
 

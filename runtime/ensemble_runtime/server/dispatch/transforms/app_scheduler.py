@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from functools import cached_property, partial
 from typing import Any
 
-from ensemble_runtime.server.dispatch.port import COMPLETE, Outcome, Verdict
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Verdict
 from ensemble_runtime.server.dispatch.transforms.record_scheduler import RecordScheduler
 from ensemble_runtime.server.dispatch.transforms.scheduler import TaskScheduler
 from ensemble_runtime.server.dispatch.transforms.tasks import Chunk, Job, Task, WorkerConnection
@@ -31,7 +31,7 @@ from ensemble_runtime.server.shm.transform_channel import (
     Responded,
 )
 
-_NO_RECORD = Outcome(Verdict.BAD_ITEM, {})
+_NO_RECORD = InferenceOutcome(Verdict.BAD_ITEM, {})
 """The outcome of a response that is not a prediction. The analysis and the prediction log skip it."""
 
 
@@ -128,7 +128,7 @@ class AppScheduler(RecordScheduler):
         task.job = job
         TaskScheduler._accept_offer(self, task, offer)
 
-    def _handle_failed_rows(self, chunk: Chunk, outcome: Outcome) -> None:
+    def _handle_failed_rows(self, chunk: Chunk, outcome: InferenceOutcome) -> None:
         self._fail_call(chunk.task, can_continue=True)
 
     def _retry_tasks(self, tasks: Sequence[Task], worker: WorkerConnection) -> None:

@@ -31,7 +31,7 @@ from ensemble_runtime.server.dispatch.collector import (
     RequestCollector,
     has_plain_requests,
 )
-from ensemble_runtime.server.dispatch.port import Outcome, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, Verdict
 from ensemble_runtime.server.dispatch.transforms.leases import ItemLease, TaskResult
 from ensemble_runtime.server.dispatch.transforms.tasks import Job, JobQueue
 from ensemble_runtime.server.shm.arena import Arena
@@ -51,7 +51,7 @@ class RequestBatcher:
         arena: Arena,
         loop: asyncio.AbstractEventLoop,
         on_due: Callable[[], None],
-        end_job: Callable[[Job, Outcome], None],
+        end_job: Callable[[Job, InferenceOutcome], None],
     ) -> None:
         """`on_due` is called when waiting requests may start, and `end_job` delivers the outcome of a request."""
         self.jobs: dict[ItemLease, Job] = {}
@@ -138,7 +138,7 @@ class RequestBatcher:
             job.merged_job = merged
         return merged
 
-    def _end_merged_requests(self, requests: dict[Job, int], merged: ItemLease, outcome: Outcome) -> None:
+    def _end_merged_requests(self, requests: dict[Job, int], merged: ItemLease, outcome: InferenceOutcome) -> None:
         for job in requests:
             job.merged_job = None
         now = self._loop.time()

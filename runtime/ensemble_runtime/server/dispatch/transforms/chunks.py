@@ -21,7 +21,7 @@ from ensemble_runtime.config.sizes import count_window_rows
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemble_runtime.server.dispatch.overtaking import OVERTAKING_PRIORITY
-from ensemble_runtime.server.dispatch.port import Outcome, RequestOptions
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, RequestOptions
 from ensemble_runtime.server.dispatch.transforms.leases import TaskResult
 from ensemble_runtime.server.dispatch.transforms.tasks import BULK_ROWS, Chunk, Job, Task
 from ensemble_runtime.server.shm.transform_channel import Merge, Shapes, Start
@@ -197,7 +197,7 @@ def has_large_result(chunk: Chunk) -> bool:
     return copies * size > _MAX_INLINE_BYTES
 
 
-def copy_result(chunk: Chunk, outcome: Outcome, *, is_batched: bool) -> TaskResult:
+def copy_result(chunk: Chunk, outcome: InferenceOutcome, *, is_batched: bool) -> TaskResult:
     """Return the outputs of a task's only chunk as its result.
 
     They are copied, because requests that held rows until all their items were done could deadlock.

@@ -15,7 +15,7 @@ from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.port import (
     Health,
-    Outcome,
+    InferenceOutcome,
     OverloadedError,
     Pipeline,
     RequestOptions,
@@ -200,7 +200,7 @@ class ItemPipeline:
         """See `TransformDispatcher.lease`."""
         return self._dispatcher.lease(rows, shapes, sizes)
 
-    def submit(self, lease: ItemLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: ItemLease, options: RequestOptions, done: Callable[[InferenceOutcome], None]) -> None:
         """See `port.Pipeline.submit`."""
         # The prediction log has asked for the records by now, and reads their tensors too.
         needs_tensors = lease.keeps_records or not lease.writes_json
@@ -222,7 +222,9 @@ class ItemPipeline:
         """See `port.Pipeline.health`."""
         return self.rows.health()
 
-    def _report_outcome(self, lease: ItemLease, done: Callable[[Outcome], None], outcome: Outcome) -> None:
+    def _report_outcome(
+        self, lease: ItemLease, done: Callable[[InferenceOutcome], None], outcome: InferenceOutcome
+    ) -> None:
         done(outcome)
         if outcome.answered and self._dispatcher.on_answered is not None:
             self._dispatcher.on_answered(lease)

@@ -28,7 +28,7 @@ from ensemble_runtime.server.dispatch.collector import (
     TIMER_RESOLUTION_SECONDS,
     can_group_records,
 )
-from ensemble_runtime.server.dispatch.port import Outcome, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, Verdict
 from ensemble_runtime.server.dispatch.transforms.batching import MAX_SHARING_REQUESTS, can_share_rows, get_merge_key
 from ensemble_runtime.server.dispatch.transforms.chunks import name_member_outputs, read_result
 from ensemble_runtime.server.dispatch.transforms.leases import TaskResult
@@ -336,7 +336,7 @@ class RecordScheduler(TaskScheduler):
         else:  # its version may have been retired since
             self._fail_call(task, can_continue=False)
 
-    def _handle_failed_rows(self, chunk: Chunk, outcome: Outcome) -> None:
+    def _handle_failed_rows(self, chunk: Chunk, outcome: InferenceOutcome) -> None:
         """The model's call may be repeated, on its own method or for each record alone, but never the function."""
         task = chunk.task
         callers = self._list_callers(task, chunk.owners)
@@ -429,10 +429,10 @@ class RecordScheduler(TaskScheduler):
         item = task.first_item if task.count == 1 else None
         if was_killed:
             message = "a worker was killed while it ran the request, which may have taken effect"
-            self._end_job(task.job, Outcome(Verdict.INTERRUPTED, {}, message=message, status=503))
+            self._end_job(task.job, InferenceOutcome(Verdict.INTERRUPTED, {}, message=message, status=503))
         else:
             message = "the function has crashed its worker; see the server log"
-            self._end_job(task.job, Outcome(Verdict.TRANSFORM_FAILED, {}, message=message, item=item))
+            self._end_job(task.job, InferenceOutcome(Verdict.TRANSFORM_FAILED, {}, message=message, item=item))
 
 
 def _add_records(job: Job) -> None:

@@ -26,7 +26,7 @@ from ensemble_runtime.programs.transforms.base import InvalidItemError, ItemTooL
 from ensemble_runtime.programs.transforms.worker_interface import HttpStatusError
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.overtaking import LARGE_REQUEST_ROWS
-from ensemble_runtime.server.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OverloadedError, Pipeline, RequestOptions, Verdict
 from ensemble_runtime.server.dispatch.transforms.batching import RequestBatcher
 from ensemble_runtime.server.dispatch.transforms.chunks import (
     RowWindow,
@@ -108,7 +108,7 @@ class TaskScheduler(ABC):
         lease: ItemLease,
         pipeline: Pipeline[RowLease],
         options: RequestOptions,
-        done: Callable[[Outcome], None],
+        done: Callable[[InferenceOutcome], None],
         wanted: frozenset[str],
         before_submit: Callable[[RowLease], None],
     ) -> None:
@@ -131,7 +131,7 @@ class TaskScheduler(ABC):
         if job is not None:
             self._remove_job(job)
 
-    def _end_job(self, job: Job, outcome: Outcome) -> None:
+    def _end_job(self, job: Job, outcome: InferenceOutcome) -> None:
         self._remove_job(job)
         try:
             job.done(outcome)
@@ -151,14 +151,14 @@ class TaskScheduler(ABC):
     def _finish_task(self, task: Task, result: TaskResult) -> None:
         """Receive the result of a task."""
 
-    def _describe_error(self, error: EnsembleError, item: int | None) -> Outcome:
+    def _describe_error(self, error: EnsembleError, item: int | None) -> InferenceOutcome:
         if isinstance(error, HttpStatusError):
-            return Outcome(Verdict.BAD_ITEM, {}, message=str(error), item=item, status=error.status)
-        return Outcome(_VERDICTS.get(type(error), Verdict.TRANSFORM_FAILED), {}, message=str(error), item=item)
+            return InferenceOutcome(Verdict.BAD_ITEM, {}, message=str(error), item=item, status=error.status)
+        return InferenceOutcome(_VERDICTS.get(type(error), Verdict.TRANSFORM_FAILED), {}, message=str(error), item=item)
 
-    def _describe_large_results(self) -> Outcome:
+    def _describe_large_results(self) -> InferenceOutcome:
         message = f"the results exceed {self._max_result_bytes >> 20} MiB; send fewer items in one request"
-        return Outcome(Verdict.ITEM_TOO_LARGE, {}, message=message)
+        return InferenceOutcome(Verdict.ITEM_TOO_LARGE, {}, message=message)
 
     # -- timeouts ------------------------------------------------------------------------------------------------------
 
@@ -175,7 +175,7 @@ class TaskScheduler(ABC):
     def _expire(self, job: Job, now: float) -> None:
         is_predicting = any(task.is_predicting for task in self._list_awaited_tasks(job))
         if not is_predicting or job.is_due(now - _MEMBER_TIMEOUT_GRACE):
-            self._end_job(job, Outcome(Verdict.TIMED_OUT, {}, message=self._describe_timeout(job)))
+            self._end_job(job, InferenceOutcome(Verdict.TIMED_OUT, {}, message=self._describe_timeout(job)))
 
     @abstractmethod
     def _list_awaited_tasks(self, job: Job) -> Sequence[Task]:
@@ -262,7 +262,7 @@ class TaskScheduler(ABC):
             options = replace(options, individually=True)
         job.pipeline.submit(chunk.lease, options, partial(self._handle_outcome, chunk))
 
-    def _handle_outcome(self, chunk: Chunk, outcome: Outcome) -> None:
+    def _handle_outcome(self, chunk: Chunk, outcome: InferenceOutcome) -> None:
         task = chunk.task
         chunk.state = ChunkState.PREDICTED
         chunk.missing = outcome.missing
@@ -285,7 +285,7 @@ class TaskScheduler(ABC):
             self._merge_predicted_chunks(task)
 
     @abstractmethod
-    def _handle_failed_rows(self, chunk: Chunk, outcome: Outcome) -> None:
+    def _handle_failed_rows(self, chunk: Chunk, outcome: InferenceOutcome) -> None:
         """Receive the outcome of rows that have no outputs."""
 
     def _merge_predicted_chunks(self, task: Task) -> None:
@@ -298,7 +298,7 @@ class TaskScheduler(ABC):
             elif earliest.state is not ChunkState.MERGING:
                 break
 
-    def _copy_outputs(self, chunk: Chunk, outcome: Outcome) -> None:
+    def _copy_outputs(self, chunk: Chunk, outcome: InferenceOutcome) -> None:
         """Finish a task with the outputs of its only chunk."""
         copy = partial(copy_result, chunk, outcome, is_batched=self._is_batched)
         if has_large_result(chunk):
@@ -316,7 +316,7 @@ class TaskScheduler(ABC):
             return
         if error is not None:
             message = f"its outputs could not be copied: {error!r}"
-            self._handle_failed_rows(chunk, Outcome(Verdict.TRANSFORM_FAILED, {}, message=message))
+            self._handle_failed_rows(chunk, InferenceOutcome(Verdict.TRANSFORM_FAILED, {}, message=message))
             return
         self._release_chunk(chunk)
         self._finish_task(task, copying.result())

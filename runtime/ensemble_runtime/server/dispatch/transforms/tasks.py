@@ -15,7 +15,7 @@ from typing import cast
 
 from ensemble_runtime.programs.transforms.base import Tensors
 from ensemble_runtime.server.dispatch.leases import RowLease
-from ensemble_runtime.server.dispatch.port import COMPLETE, Outcome, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Pipeline, RequestOptions, Verdict
 from ensemble_runtime.server.dispatch.transforms.leases import ItemLease
 from ensemble_runtime.server.shm.transform_channel import Command, FrameDecoder, RecordSource, Reply, encode_frame
 
@@ -35,7 +35,7 @@ class Job:
     pipeline: Pipeline[RowLease]
     """The row pipeline of the version that was current at submission. All rows of the request use it."""
     options: RequestOptions
-    done: Callable[[Outcome], None]
+    done: Callable[[InferenceOutcome], None]
     arrival: float
     """The time of the request's headers, on the event loop's clock."""
     wanted: frozenset[str]
@@ -44,7 +44,7 @@ class Job:
     """With batched transforms, it is empty until the job starts. Saved record functions have only unfinished ones."""
     unstarted: deque[Task] = field(default_factory=deque)
     """Without batched transforms: the tasks that wait for a worker."""
-    outcome: Outcome = COMPLETE
+    outcome: InferenceOutcome = COMPLETE
     """The outcomes of its rows so far, merged."""
     result_bytes: int = 0
     has_sent_rows: bool = False
@@ -75,7 +75,7 @@ class Job:
         lease = self.lease
         return min(lease.task_items, lease.rows - len(lease.results) * lease.task_items)
 
-    def record_outcome(self, outcome: Outcome) -> None:
+    def record_outcome(self, outcome: InferenceOutcome) -> None:
         """Merge the outcome of some rows. A member that is missing from any row is missing from the response."""
         previous = self.outcome
         if outcome is previous:

@@ -17,7 +17,7 @@ from ensemble_runtime.config.transforms.functions import LIST_KEY, FunctionsOpti
 from ensemble_runtime.data.tables.sent_records import pack_record
 from ensemble_runtime.programs.transforms.http_requests import Headers, HttpRequest
 from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT
-from ensemble_runtime.server.dispatch.port import Lease, Outcome, RequestOptions
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, Lease, RequestOptions
 from ensemble_runtime.server.dispatch.transforms.leases import ItemLease, TaskResult
 from ensemble_runtime.server.gateway.auth import ApiClient
 from ensemble_runtime.server.gateway.body import INLINE_BYTES
@@ -213,7 +213,7 @@ class AppCall:
             options = replace(options, age=age_ns / 1e9)
         if self._trace is not None:
             options = replace(options, trace=self._trace)
-        on_outcome: Callable[[Outcome], None] = self._handle_outcome
+        on_outcome: Callable[[InferenceOutcome], None] = self._handle_outcome
         log = service.prediction_log
         if log is not None and self._is_prediction() and log.should_sample():
             request_id = self._read_identifiers().get(REQUEST_ID_HEADER) or token_hex(16)
@@ -248,7 +248,7 @@ class AppCall:
             assert self._service.functions is not None
             _keep_record(lease, self._service.functions, self.request.body, self._result)
 
-    def _handle_outcome(self, outcome: Outcome) -> None:
+    def _handle_outcome(self, outcome: InferenceOutcome) -> None:
         finished = perf_counter_ns()
         self._cancel_lease()
         if not self._has_response:

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.server.dispatch.port import Lease, Outcome, Pipeline, RequestOptions
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, Lease, Pipeline, RequestOptions
 from ensemble_runtime.server.gateway.protocol.packing import PackedInput, write_packed
 from ensemble_runtime.server.gateway.protocol.parameters import ExplainedOutput
 from ensemble_runtime.server.gateway.protocol.parser import InferRequest
@@ -33,7 +33,7 @@ _CAPACITY_POLL_SECONDS = 0.002
 class RowsFailedError(Exception):
     """The pipeline has no complete result for a chunk."""
 
-    def __init__(self, outcome: Outcome) -> None:
+    def __init__(self, outcome: InferenceOutcome) -> None:
         self.outcome = outcome
 
 
@@ -106,10 +106,10 @@ class RowRunner:
         finally:
             self.pipeline.cancel(lease)  # after the outcome, this only releases it
 
-    def _submit(self, lease: Lease, output: ExplainedOutput) -> asyncio.Future[Outcome]:
-        finished: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+    def _submit(self, lease: Lease, output: ExplainedOutput) -> asyncio.Future[InferenceOutcome]:
+        finished: asyncio.Future[InferenceOutcome] = asyncio.get_running_loop().create_future()
 
-        def record_outcome(outcome: Outcome) -> None:
+        def record_outcome(outcome: InferenceOutcome) -> None:
             if not finished.cancelled():
                 finished.set_result(outcome)
 

@@ -77,7 +77,7 @@ _WRITING = ConnectionState.WRITING
 _LINGERING = ConnectionState.LINGERING
 
 
-class Connection(Protocol):
+class ClientConnection(Protocol):
     """The methods of a connection that a `FastLaneServer` uses. The port of a web app has its own class."""
 
     def sweep(self) -> None:
@@ -122,8 +122,8 @@ class FastLaneServer:
         self.header_parser = header_parser
         self.create_fallback = create_fallback
         self.is_full = is_full
-        self.connections: set[Connection] = set()
-        self.rejected: dict[Connection, None] = {}
+        self.connections: set[ClientConnection] = set()
+        self.rejected: dict[ClientConnection, None] = {}
         self.scratch = bytearray(SCRATCH_BYTES)
         self.scratch_view = memoryview(self.scratch)
         self.first_view = self.scratch_view[:FIRST_READ_BYTES]
@@ -149,7 +149,7 @@ class FastLaneServer:
         jitter = random.uniform(-limits.CONNECTION_AGE_JITTER, limits.CONNECTION_AGE_JITTER)
         return monotonic() + self.max_age_seconds * (1 + jitter)
 
-    def add_rejected(self, connection: Connection) -> None:
+    def add_rejected(self, connection: ClientConnection) -> None:
         """Track an over-limit connection, and close the oldest one if too many linger."""
         if len(self.rejected) >= MAX_LINGERING:
             oldest = next(iter(self.rejected))
@@ -157,7 +157,7 @@ class FastLaneServer:
             self.remove(oldest)
         self.rejected[connection] = None
 
-    def remove(self, connection: Connection) -> None:
+    def remove(self, connection: ClientConnection) -> None:
         """Stop tracking a connection."""
         self.connections.discard(connection)
         self.rejected.pop(connection, None)

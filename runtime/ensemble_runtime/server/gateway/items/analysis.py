@@ -35,7 +35,7 @@ from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT, 
 from ensemble_runtime.server.dispatch.batching import Batcher
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.overtaking import OVERTAKING_PRIORITY
-from ensemble_runtime.server.dispatch.port import Outcome, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, RequestOptions, Verdict
 from ensemble_runtime.server.dispatch.stacking import add_stacking
 from ensemble_runtime.server.dispatch.transforms.leases import Item, ItemLease
 from ensemble_runtime.server.dispatch.transforms.pipeline import ItemPipeline, TransformDispatcher
@@ -215,22 +215,22 @@ class ItemMirror(Mirror):
         results = await asyncio.gather(*map(self._run_versions, requests, self._timers))
         for items, (current, candidate) in zip(requests, results, strict=True):
             await self._compare(items, current, candidate, is_retry=is_retry)
-            if isinstance(candidate, Outcome) and self._has_failed():
+            if isinstance(candidate, InferenceOutcome) and self._has_failed():
                 return
 
-    async def _run_versions(self, items: Sequence[Item], timer: int) -> list[MirrorResult | Outcome]:
+    async def _run_versions(self, items: Sequence[Item], timer: int) -> list[MirrorResult | InferenceOutcome]:
         runs = [partial(self._predict, pipeline, items, timer) for pipeline in self._pipelines]
         return await time_versions(runs)
 
     async def _compare(
         self,
         items: Sequence[Item],
-        current: MirrorResult | Outcome,
-        candidate: MirrorResult | Outcome,
+        current: MirrorResult | InferenceOutcome,
+        candidate: MirrorResult | InferenceOutcome,
         *,
         is_retry: bool,
     ) -> None:
-        if isinstance(current, Outcome):
+        if isinstance(current, InferenceOutcome):
             return
         if isinstance(candidate, MirrorResult):
             await self._record(current, candidate, map(_hash_item, items))
@@ -248,7 +248,9 @@ class ItemMirror(Mirror):
         allocate = partial(self._dispatcher.lease, len(items), items[0].shapes, sizes)
         return await wait_for_lease(self._service.queue, allocate, self._dispatcher.release)
 
-    async def _predict(self, pipeline: ItemPipeline, items: Sequence[Item], timer: int) -> MirrorResult | Outcome:
+    async def _predict(
+        self, pipeline: ItemPipeline, items: Sequence[Item], timer: int
+    ) -> MirrorResult | InferenceOutcome:
         """Run items through all steps of a version. Return the result, or else the failure."""
         config = pipeline.config
         first_rows = _FirstRows(config, self._table, timer)
@@ -256,7 +258,7 @@ class ItemMirror(Mirror):
         options = RequestOptions(
             OVERTAKING_PRIORITY, min_members=members, individually=self._keeps_outputs, is_background=True
         )
-        done: asyncio.Queue[Outcome] = asyncio.Queue()
+        done: asyncio.Queue[InferenceOutcome] = asyncio.Queue()
         lease = await self._lease(items)
         try:
             lease.write_items(items)

@@ -12,7 +12,7 @@ import orjson
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, RuntimeConfig
-from ensemble_runtime.server.dispatch.port import COMPLETE, Lease, Outcome
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Lease
 from ensemble_runtime.server.gateway.admission import LARGE_BODY_BYTES
 from ensemble_runtime.server.gateway.errors import bad_request
 from ensemble_runtime.server.gateway.items.parser import FileRequest
@@ -55,11 +55,11 @@ class ItemEncoder(ResponseEncoder):
             self._plain_output = None
         self._has_prediction_log = config.serving.prediction_log is not None
 
-    def template(self, request: InferRequest, outcome: Outcome = COMPLETE) -> ResponseTemplate | None:
+    def template(self, request: InferRequest, outcome: InferenceOutcome = COMPLETE) -> ResponseTemplate | None:
         """Return None, because the shapes of the results are only known on completion."""
         return None
 
-    def encode(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
+    def encode(self, request: InferRequest, outcome: InferenceOutcome, lease: Lease) -> Response:
         """See `ResponseEncoder.encode`."""
         if not (outcome.answered and isinstance(request, FileRequest) and request.returns_file):
             return super().encode(request, outcome, lease)

@@ -18,7 +18,7 @@ from ensemble_runtime.config.transforms.spec import find_functions_options, runs
 from ensemble_runtime.programs.transforms.base import Tensors, take_row
 from ensemble_runtime.programs.transforms.chain import count_rows
 from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT, WholeResult, join_whole_result
-from ensemble_runtime.server.dispatch.port import Lease, Outcome
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, Lease
 from ensemble_runtime.server.dispatch.transforms.leases import ItemLease
 from ensemble_runtime.server.gateway.admission import LARGE_BODY_BYTES
 from ensemble_runtime.server.gateway.items.encoder import ItemEncoder
@@ -59,7 +59,7 @@ class ResultEncoder(ItemEncoder):
             return False
         return all(choice.name == spec.name for choice, spec in zip(request.outputs, self._specs, strict=True))
 
-    def encode(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
+    def encode(self, request: InferRequest, outcome: InferenceOutcome, lease: Lease) -> Response:
         """See `ResponseEncoder.encode`, and `TENSOR_RESULTS_PARAMETER`."""
         if request.v1_key is None and _has_whole_results(lease):
             request = replace(request, v1_key="predictions")
@@ -96,7 +96,7 @@ class ResultEncoder(ItemEncoder):
         """Return whether the response differs from that of any other ensemble with these outputs."""
         return _has_whole_results(lease) or (self._names_only_output and self.can_return_whole_results(request))
 
-    def _read_v1_outputs(self, request: InferRequest, outcome: Outcome, lease: Lease) -> dict[str, v1.Rows]:
+    def _read_v1_outputs(self, request: InferRequest, outcome: InferenceOutcome, lease: Lease) -> dict[str, v1.Rows]:
         items = cast(ItemLease, lease)
         if items.writes_json:
             texts = items.list_texts()

@@ -14,7 +14,7 @@ from ensemble_runtime.config import Datatype, OutputKind, Predictions, RuntimeCo
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.spec import has_postprocess
 from ensemble_runtime.data.tables.unknown_categories import RESPONSE_PARAMETER
-from ensemble_runtime.server.dispatch.port import COMPLETE, Lease, Outcome, Verdict
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Lease, Verdict
 from ensemble_runtime.server.gateway.admission import LARGE_BODY_BYTES
 from ensemble_runtime.server.gateway.errors import FailureReason, RequestError, bad_request, unavailable
 from ensemble_runtime.server.gateway.protocol import v1
@@ -102,7 +102,7 @@ class ResponseEncoder:
         """The name of the first output, if orjson can serialize it straight from the arena."""
         self._plain_suffix = b',"parameters":%b}' % orjson.dumps(self._revision) if self._revision else b"}"
 
-    def template(self, request: InferRequest, outcome: Outcome = COMPLETE) -> ResponseTemplate | None:
+    def template(self, request: InferRequest, outcome: InferenceOutcome = COMPLETE) -> ResponseTemplate | None:
         """Return a template if the request and the outcome determine the whole response except its tensors."""
         choices = request.outputs
         if any(
@@ -130,7 +130,7 @@ class ResponseEncoder:
         return ResponseTemplate(cached_headers, document, tuple(sizes), size > LARGE_BODY_BYTES)
 
     def get_cascade_template(
-        self, template: ResponseTemplate, request: InferRequest, outcome: Outcome
+        self, template: ResponseTemplate, request: InferRequest, outcome: InferenceOutcome
     ) -> ResponseTemplate:
         """Return the variant of `template` that lists the members that a cascade used."""
         cached = template.by_outcome.get(id(outcome))
@@ -140,7 +140,7 @@ class ResponseEncoder:
             template.by_outcome[id(outcome)] = cached
         return cached
 
-    def encode(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
+    def encode(self, request: InferRequest, outcome: InferenceOutcome, lease: Lease) -> Response:
         """Encode a response, copying the outputs out of the arena.
 
         Raises:
@@ -183,7 +183,7 @@ class ResponseEncoder:
         has_many_objects = request.v1_key is not None and request.rows * (len(read) - 1) > v1.MAX_INLINE_OBJECTS
         return numbers > CHUNK_ELEMENTS or size > LARGE_BODY_BYTES or has_many_objects
 
-    def _encode_v1(self, key: str, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
+    def _encode_v1(self, key: str, request: InferRequest, outcome: InferenceOutcome, lease: Lease) -> Response:
         outputs = self._read_v1_outputs(request, outcome, lease)
         extra: dict[str, Any] = {"id": request.id} if request.id else {}
         if parameters := self._parameters(request, outcome):
@@ -195,7 +195,7 @@ class ResponseEncoder:
             self._check_v1_finite([choice for choice in request.outputs if choice.name in outputs], lease)
         return json_response(body)
 
-    def _read_v1_outputs(self, request: InferRequest, outcome: Outcome, lease: Lease) -> dict[str, v1.Rows]:
+    def _read_v1_outputs(self, request: InferRequest, outcome: InferenceOutcome, lease: Lease) -> dict[str, v1.Rows]:
         outputs = {}
         for choice in request.outputs:
             if choice.member not in outcome.missing:
@@ -212,7 +212,7 @@ class ResponseEncoder:
         is_bf16 = self._is_bf16[choice.index] and choice.signal is None and choice.label is None
         return round_to_bf16(values) if is_bf16 else values
 
-    def _encode_outputs(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
+    def _encode_outputs(self, request: InferRequest, outcome: InferenceOutcome, lease: Lease) -> Response:
         entries: list[dict[str, Any]] = []
         tensors: list[bytes | memoryview] = []
         arrays = ChunkedArrayWriter()
@@ -316,7 +316,7 @@ class ResponseEncoder:
             )
         return entry
 
-    def _parameters(self, request: InferRequest, outcome: Outcome) -> dict[str, Any]:
+    def _parameters(self, request: InferRequest, outcome: InferenceOutcome) -> dict[str, Any]:
         found: dict[str, Any] = ({} if request.hint is None else {"hint": request.hint}) | self._revision
         if outcome is COMPLETE:
             return found
@@ -341,7 +341,7 @@ class ResponseEncoder:
         }
         return {RESPONSE_PARAMETER: orjson.dumps(counts).decode()} if counts else {}
 
-    def _json(self, request: InferRequest, outcome: Outcome, entries: list[dict[str, Any]]) -> bytes:
+    def _json(self, request: InferRequest, outcome: InferenceOutcome, entries: list[dict[str, Any]]) -> bytes:
         document: dict[str, Any] = dict(self._model)
         if request.id is not None:
             document["id"] = request.id
@@ -375,7 +375,7 @@ def _count_inline_rows(spec: TensorSpec) -> int:
     return min(CHUNK_ELEMENTS // elements, LARGE_BODY_BYTES // spec.row_bytes, v1.MAX_INLINE_OBJECTS)
 
 
-def outcome_error(outcome: Outcome) -> RequestError:
+def outcome_error(outcome: InferenceOutcome) -> RequestError:
     """Return the error for a failed outcome, naming the missing members and their reasons."""
     if outcome.verdict is Verdict.INTERRUPTED and outcome.status is None:
         return unavailable(outcome.message or "the combiner is restarting; retry the request")
@@ -397,7 +397,7 @@ def outcome_error(outcome: Outcome) -> RequestError:
     return _describe_member_failure(outcome)
 
 
-def _describe_member_failure(outcome: Outcome) -> RequestError:
+def _describe_member_failure(outcome: InferenceOutcome) -> RequestError:
     message = f"members failed: {_describe_missing(outcome)}"
     # A 400 counts as a member's failure too, so that the alerts notice a model that rejects every request.
     if any(reason.startswith(REASONS[BAD_VALUE]) for reason in outcome.missing.values()):
@@ -406,7 +406,7 @@ def _describe_member_failure(outcome: Outcome) -> RequestError:
     return RequestError(500, message, FailureReason.MEMBER_FAILED, cause=f"members failed: {reasons}")
 
 
-def _describe_missing(outcome: Outcome) -> str:
+def _describe_missing(outcome: InferenceOutcome) -> str:
     """Name the members and their reasons for a client, without the text of an exception that is not about its input."""
     descriptions = []
     for member, reason in outcome.missing.items():

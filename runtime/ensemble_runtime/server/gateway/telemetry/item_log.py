@@ -44,15 +44,15 @@ from ensemble_runtime.programs.transforms.base import Tensors, add_batch_axis
 from ensemble_runtime.programs.transforms.validation import has_shape
 from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT, join_whole_result
 from ensemble_runtime.server.dispatch.leases import RowLease
-from ensemble_runtime.server.dispatch.port import Lease, Outcome, RequestOptions
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, Lease, RequestOptions
 from ensemble_runtime.server.dispatch.transforms.leases import ItemLease, TaskResult
 from ensemble_runtime.server.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.server.gateway.telemetry.prediction_log import (
     OBJECT_BYTES,
     Cells,
     Column,
+    LoggedSample,
     PredictionLogger,
-    Sample,
     copy_cells,
     list_output_columns,
     measure_cells,
@@ -173,8 +173,13 @@ class ItemLogger(PredictionLogger):
         return columns
 
     def watch(
-        self, request_id: str, row_ids: RowIds, lease: Lease, options: RequestOptions, done: Callable[[Outcome], None]
-    ) -> tuple[RequestOptions, Callable[[Outcome], None]]:
+        self,
+        request_id: str,
+        row_ids: RowIds,
+        lease: Lease,
+        options: RequestOptions,
+        done: Callable[[InferenceOutcome], None],
+    ) -> tuple[RequestOptions, Callable[[InferenceOutcome], None]]:
         """See `PredictionLogger.watch`. If a transform merges the outputs, the request runs as any other."""
         version = self._get_version()
         items = cast(ItemLease, lease)
@@ -184,9 +189,11 @@ class ItemLogger(PredictionLogger):
             items.on_predicted = None if self._config.in_place else row_outputs.watch
             options = replace(options, individually=True)
 
-        def on_outcome(outcome: Outcome) -> None:
+        def on_outcome(outcome: InferenceOutcome) -> None:
             if outcome.answered:
-                request = Sample(request_id, time.time_ns() // 1000, version, tuple(outcome.missing), lease.rows, [])
+                request = LoggedSample(
+                    request_id, time.time_ns() // 1000, version, tuple(outcome.missing), lease.rows, []
+                )
                 request.row_ids = row_ids
                 self._add_to_backlog(request, items, row_outputs)
             done(outcome)
@@ -200,7 +207,7 @@ class ItemLogger(PredictionLogger):
             await asyncio.wait(self._backlog, timeout=seconds / 2)  # a stuck shadow must leave time for the writer
         await super().close(deadline - time.monotonic())
 
-    def _add_to_backlog(self, request: Sample, lease: ItemLease, row_outputs: _RowOutputs) -> None:
+    def _add_to_backlog(self, request: LoggedSample, lease: ItemLease, row_outputs: _RowOutputs) -> None:
         size = lease.size + sum(result.size + OBJECT_BYTES for result in lease.results.values()) + request.size
         if self._backlog_bytes and self._backlog_bytes + size > self._max_backlog_bytes:
             self._count("buffer_full", 1)
@@ -210,8 +217,10 @@ class ItemLogger(PredictionLogger):
         self._backlog.add(recording)
         recording.add_done_callback(self._backlog.discard)
 
-    async def _record_items(self, request: Sample, lease: ItemLease, row_outputs: _RowOutputs, held_bytes: int) -> None:
-        samples: list[Sample] = []
+    async def _record_items(
+        self, request: LoggedSample, lease: ItemLease, row_outputs: _RowOutputs, held_bytes: int
+    ) -> None:
+        samples: list[LoggedSample] = []
         size = 0
         try:
             row_cells = await row_outputs.collect()
@@ -226,8 +235,8 @@ class ItemLogger(PredictionLogger):
             self._count("buffer_full", 1)
 
     def _build_samples(
-        self, request: Sample, lease: ItemLease, row_cells: Mapping[int, Cells]
-    ) -> tuple[list[Sample], int]:
+        self, request: LoggedSample, lease: ItemLease, row_cells: Mapping[int, Cells]
+    ) -> tuple[list[LoggedSample], int]:
         """Return a sample for each task and their size, or no samples if they exceed the buffer. Runs in a thread."""
         samples = []
         size = 0

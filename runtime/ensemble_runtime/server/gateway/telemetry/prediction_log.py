@@ -42,7 +42,7 @@ from ensemble_runtime.data.storage.upload import to_location
 from ensemble_runtime.data.tables.column_values import NULL_TEXT, RowIds
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.server.dispatch.leases import RowLease
-from ensemble_runtime.server.dispatch.port import Lease, Outcome, RequestOptions
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, Lease, RequestOptions
 from ensemble_runtime.server.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.server.shm.versions import LiveVersion
 from ensemble_runtime.util.filesystems import publish, resolve_filesystem, storage_errors
@@ -63,7 +63,7 @@ _ARROW_TYPES = {ColumnType.INTEGER: pa.int64(), ColumnType.BOOLEAN: pa.bool_()}
 
 
 @dataclass(slots=True)
-class Sample:
+class LoggedSample:
     """One logged request, or one of its items if those may differ in shape."""
 
     id: str
@@ -127,7 +127,7 @@ class PredictionLogger:
         self._random = Random()
         self._skip = self._draw_skip()
         self._capacity = settings.buffer_mib << 20
-        self._samples: deque[Sample] = deque()
+        self._samples: deque[LoggedSample] = deque()
         self._added = self._removed = 0
         """The bytes that have entered and left the buffer. Each has one writer, so no lock is needed."""
         self._wake, self._is_closing = threading.Event(), False
@@ -152,14 +152,19 @@ class PredictionLogger:
         return 0 if ratio == 1 else int(min(self._random.expovariate(-math.log1p(-ratio)), 2.0**62))
 
     def watch(
-        self, request_id: str, row_ids: RowIds, lease: Lease, options: RequestOptions, done: Callable[[Outcome], None]
-    ) -> tuple[RequestOptions, Callable[[Outcome], None]]:
+        self,
+        request_id: str,
+        row_ids: RowIds,
+        lease: Lease,
+        options: RequestOptions,
+        done: Callable[[InferenceOutcome], None],
+    ) -> tuple[RequestOptions, Callable[[InferenceOutcome], None]]:
         """Return the options and the callback with which to submit a sampled request.
 
         It runs on all members, also in a cascade. It is recorded when its rows are freed, after the shadow members.
         """
 
-        def on_outcome(outcome: Outcome) -> None:
+        def on_outcome(outcome: InferenceOutcome) -> None:
             if outcome.answered:
                 rows = cast(RowLease, lease)
                 rows.on_free = partial(
@@ -176,7 +181,7 @@ class PredictionLogger:
         views = view_outputs(self._config, lease)
         for i, spec in enumerate(self._config.inputs if self._settings.include_inputs else ()):
             views.append(np.ndarray((lease.rows, *lease.shapes[i]), spec.numpy, lease.input(i)))
-        sample = Sample(request_id, time_us, lease.version, missing, lease.rows, views, row_ids=row_ids)
+        sample = LoggedSample(request_id, time_us, lease.version, missing, lease.rows, views, row_ids=row_ids)
         size = sample.size
         if not self._has_capacity(size):
             self._count("buffer_full", 1)
@@ -187,7 +192,7 @@ class PredictionLogger:
     def _has_capacity(self, size: int) -> bool:
         return self._added - self._removed + size <= self._capacity
 
-    def _append(self, samples: list[Sample], size: int) -> None:
+    def _append(self, samples: list[LoggedSample], size: int) -> None:
         """Add the samples of one request to the buffer. `size` is the sum of their sizes."""
         self._count("buffered", 1)
         self._added += size
@@ -213,7 +218,7 @@ class PredictionLogger:
                 del samples
                 self._removed += size
 
-    def _write(self, samples: Sequence[Sample]) -> str:
+    def _write(self, samples: Sequence[LoggedSample]) -> str:
         """Write one file, and return the result to count its samples under."""
         location, limit = to_location(self._settings.uri), self._settings.max_size_mib
         name = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{token_hex(8)}.parquet"
@@ -228,7 +233,7 @@ class PredictionLogger:
             return "write_failed"
         return "written"
 
-    def _encode(self, samples: Sequence[Sample]) -> BytesIO:
+    def _encode(self, samples: Sequence[LoggedSample]) -> BytesIO:
         content, tables = BytesIO(), map(self._build_table, _split_row_groups(samples))
         first = next(tables)
         repetitive = [field.name for field in first.schema if field.type == pa.string()]  # floats rarely repeat
@@ -238,7 +243,7 @@ class PredictionLogger:
                 writer.write_table(table)
         return content
 
-    def _build_table(self, samples: Sequence[Sample]) -> pa.Table:
+    def _build_table(self, samples: Sequence[LoggedSample]) -> pa.Table:
         """Return a table with one row for each row of the requests."""
         rows = np.array([sample.rows for sample in samples])
         owners = np.repeat(np.arange(len(samples)), rows)
@@ -272,7 +277,7 @@ class PredictionLogger:
         return pa.table(columns)
 
 
-def _identify_rows(samples: Sequence[Sample], request_ids: pa.Array, positions: NDArray[Any]) -> tuple[Any, Any]:
+def _identify_rows(samples: Sequence[LoggedSample], request_ids: pa.Array, positions: NDArray[Any]) -> tuple[Any, Any]:
     """Return the columns `id` and `row`, by which labels are joined. A row with an ID of its own is that ID's row 0."""
     if not any(sample.row_ids for sample in samples):
         return request_ids, pa.array(positions, pa.int32())
@@ -282,7 +287,7 @@ def _identify_rows(samples: Sequence[Sample], request_ids: pa.Array, positions: 
     return pa.array(ids, pa.string()), pa.array(np.where(has_own_id, 0, positions), pa.int32())
 
 
-def _count_requests(samples: Sequence[Sample]) -> int:
+def _count_requests(samples: Sequence[LoggedSample]) -> int:
     return sum(sample.first_row == 0 for sample in samples)
 
 
@@ -294,7 +299,7 @@ def _measure_directory(directory: Path) -> int:
     return size
 
 
-def _split_row_groups(samples: Sequence[Sample]) -> Iterator[Sequence[Sample]]:
+def _split_row_groups(samples: Sequence[LoggedSample]) -> Iterator[Sequence[LoggedSample]]:
     start = size = 0
     for end, sample in enumerate(samples, 1):
         size += sample.size

@@ -32,7 +32,7 @@ class TraceExporter(Protocol):
         """Flush the pending traces for at most `seconds`."""
 
 
-class Tracer:
+class RequestTracer:
     """Continues incoming traces, and samples new ones for requests without a parent."""
 
     def __init__(self, config: RuntimeConfig, exporter: TraceExporter | None) -> None:
@@ -65,7 +65,7 @@ class Tracer:
 
 @dataclass(slots=True, eq=False)
 class RequestTrace:
-    """The events of one request, from which spans are built later. Implements `port.Trace`.
+    """The events of one request, from which spans are built later. Implements `port.TraceHooks`.
 
     Times are CLOCK_MONOTONIC nanoseconds.
     """
@@ -92,21 +92,21 @@ class RequestTrace:
 
     @property
     def records_batches(self) -> bool:
-        """See `port.Trace`."""
+        """See `port.TraceHooks`."""
         return self._exporter is not None
 
     @property
     def since(self) -> int:
-        """See `port.Trace`."""
+        """See `port.TraceHooks`."""
         return self.dispatches[0][0]
 
     def sent(self, members: Sequence[str] | None) -> None:
-        """See `port.Trace`."""
+        """See `port.TraceHooks`."""
         self._in_pipeline = True
         self.dispatches.append((monotonic_ns(), members))
 
     def settled(self, batches: Sequence[MemberBatch]) -> None:
-        """See `port.Trace`."""
+        """See `port.TraceHooks`."""
         self._in_pipeline = False
         self.batches = batches
         self._export_if_complete()

@@ -41,7 +41,7 @@ from ensemble_runtime.server.workers.transform.check_process import CheckProcess
 from ensemble_runtime.server.workers.transform.gpu import warn_about_cpu
 from ensemble_runtime.server.workers.transform.items import ItemRunner
 from ensemble_runtime.server.workers.transform.program import (
-    Program,
+    LoadedProgram,
     add_members,
     can_share_members,
     load_transforms,
@@ -76,10 +76,10 @@ def run_transform_worker(arena: Arena, doorbells: Doorbells, worker: int) -> int
     return _serve_with_own_members(program, arena, doorbells, worker)
 
 
-def _load_checked_program(version: LiveVersion, arena: Arena, worker: int) -> Program:
+def _load_checked_program(version: LiveVersion, arena: Arena, worker: int) -> LoadedProgram:
     """Load a version in this worker, and run its stored check if that is this worker's task."""
 
-    def load() -> Program:
+    def load() -> LoadedProgram:
         program = load_transforms(version, prepare_process(arena, worker))
         options = find_functions_options(version.config)
         if options is not None and options.varying_results:  # after `seed(0)`, all workers would draw the same IDs
@@ -148,7 +148,7 @@ def load_shared_program(arena: Arena, doorbells: Doorbells, worker_set: int) -> 
     return run_worker
 
 
-def _serve_with_own_members(program: Program, arena: Arena, doorbells: Doorbells, worker: int) -> int:
+def _serve_with_own_members(program: LoadedProgram, arena: Arena, doorbells: Doorbells, worker: int) -> int:
     """Load the members that run in place, and serve. The first worker of a set tunes them for the others."""
     table = arena.transforms
     first = table.list_set(table.find_set(worker))[0]
@@ -169,7 +169,7 @@ def _publishing_errors(arena: Arena, worker: int) -> Iterator[None]:
         raise
 
 
-def _serve_program(program: Program, arena: Arena, doorbells: Doorbells, worker: int) -> int:
+def _serve_program(program: LoadedProgram, arena: Arena, doorbells: Doorbells, worker: int) -> int:
     table = arena.transforms
     config = program.version.config
     if runs_records(config):
@@ -211,7 +211,7 @@ def _is_checking_worker(arena: Arena, worker: int) -> bool:
     return worker % table.count == 0 and not table.was_ready[worker]
 
 
-def _check_program(program: Program) -> bool:
+def _check_program(program: LoadedProgram) -> bool:
     """Run the stored check. In place, it also covers the members that run on their own methods."""
     version = program.version
     config = version.config
@@ -220,7 +220,7 @@ def _check_program(program: Program) -> bool:
     return check_transforms(program.chain, config, version.models, cpu_seconds=seconds, runs_own_methods=in_place)
 
 
-def _publish_verification(program: Program, arena: Arena) -> None:
+def _publish_verification(program: LoadedProgram, arena: Arena) -> None:
     """Publish the state of the members that run on their own methods. Each loaded member has its own check."""
     version = program.version
     config = version.config
@@ -234,7 +234,7 @@ def _publish_verification(program: Program, arena: Arena) -> None:
             cache.set_verification(state)
 
 
-def _create_runner(program: Program, arena: Arena, session: WorkerSession) -> Callable[[], None]:
+def _create_runner(program: LoadedProgram, arena: Arena, session: WorkerSession) -> Callable[[], None]:
     """Return the function that serves the gateway until it has gone."""
     chain = program.chain
     config = program.version.config
@@ -261,7 +261,7 @@ def _create_runner(program: Program, arena: Arena, session: WorkerSession) -> Ca
 
 
 def _create_record_runner(
-    transform: SavedRecordFunctions, program: Program, table: TransformTable, session: WorkerSession
+    transform: SavedRecordFunctions, program: LoadedProgram, table: TransformTable, session: WorkerSession
 ) -> RecordRunner:
     assert program.lifetime is not None
     flush_files = program.lifetime.flush_files

@@ -41,7 +41,7 @@ from ensemble_runtime.util.logs import release_root_logger
 
 
 @dataclass(frozen=True)
-class Program:
+class LoadedProgram:
     """A loaded version."""
 
     version: LiveVersion
@@ -80,7 +80,7 @@ def prepare_process(arena: Arena, worker: int) -> int:
     return max(1, int(cores // arena.transforms.count))
 
 
-def load_transforms(version: LiveVersion, threads: int) -> Program:
+def load_transforms(version: LiveVersion, threads: int) -> LoadedProgram:
     """Return a version without its members.
 
     Raises:
@@ -89,15 +89,15 @@ def load_transforms(version: LiveVersion, threads: int) -> Program:
     device = "cuda" if version.config.has_gpu_workers else "cpu"
     load = partial(load_chain, version.config, version.models, threads=threads, device=device)
     if find_functions_options(version.config) is None:
-        return Program(version, load(), None)
+        return LoadedProgram(version, load(), None)
     lifetime = Lifetime()
     with release_root_logger():
         chain = load()
     lifetime.find_files()
-    return Program(version, chain, lifetime)
+    return LoadedProgram(version, chain, lifetime)
 
 
-def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program:
+def add_members(program: LoadedProgram, arena: Arena, doorbells: Doorbells) -> LoadedProgram:
     """Load, tune and check the members of a version that runs in place, as a prediction process would.
 
     Raises:
@@ -131,7 +131,7 @@ def add_members(program: Program, arena: Arena, doorbells: Doorbells) -> Program
     return replace(program, models={name: instance.model(cells[name]) for name in names})
 
 
-def start_app(program: Program) -> None:
+def start_app(program: LoadedProgram) -> None:
     """Start the lifespan of an ASGI app in its worker, and accelerate the estimators that it loads.
 
     Raises:
@@ -149,7 +149,7 @@ def start_app(program: Program) -> None:
     _accelerate_direct_calls(program)
 
 
-def _accelerate_direct_calls(program: Program) -> bool:
+def _accelerate_direct_calls(program: LoadedProgram) -> bool:
     """Route the estimators of `predict` that have no member. Return whether a provisional start has left trees out."""
     function = find_predict_function(program.chain)
     config = program.version.config
@@ -172,14 +172,14 @@ def _check_rule(version: LiveVersion) -> None:
         check_rule(rule.combine_values, config, samples, None)
 
 
-def can_share_members(program: Program) -> bool:
+def can_share_members(program: LoadedProgram) -> bool:
     """Return whether the members may be loaded before a fork. The engines of networks compute in their own threads."""
     names = _select_members(program) if program.version.config.in_place else []
     formats = {member.model.format for member in program.version.config.members if member.name in names}
     return all(name == ModelFormat.PYTHON or format_info(name).is_tabular for name in formats)
 
 
-def _select_members(program: Program) -> list[str]:
+def _select_members(program: LoadedProgram) -> list[str]:
     """Return the members to load. `predict` has its models' own methods, on which a provisional start begins."""
     config = program.version.config
     function = find_predict_function(program.chain)

@@ -54,7 +54,7 @@ from ensemble_runtime.server.workers.transform.gpu import check_context
 from ensemble_runtime.server.workers.transform.guarded_members import GuardedMembers, MemberGuards
 from ensemble_runtime.server.workers.transform.local_members import LocalMembers
 from ensemble_runtime.server.workers.transform.padder import Padder
-from ensemble_runtime.server.workers.transform.program import Program
+from ensemble_runtime.server.workers.transform.program import LoadedProgram
 from ensemble_runtime.server.workers.transform.session import WorkerSession
 
 _REPORT_SECONDS = 0.05
@@ -96,7 +96,7 @@ class RecordRunner:
     def __init__(
         self,
         transform: SavedRecordFunctions,
-        program: Program,
+        program: LoadedProgram,
         table: TransformTable,
         session: WorkerSession,
         flush_files: Callable[[], None],
@@ -125,7 +125,7 @@ class RecordRunner:
         table.started_task[self._worker] = 0
         self._publish_pace()
 
-    def _create_members(self, program: Program) -> GuardedMembers:
+    def _create_members(self, program: LoadedProgram) -> GuardedMembers:
         config = program.version.config
         table = self._table
         transform = self._transform

@@ -26,7 +26,7 @@ from ensemble_runtime.server.dispatch.port import (
     CascadeStatus,
     CellStatus,
     Health,
-    Outcome,
+    InferenceOutcome,
     OverloadedError,
     RequestOptions,
     RequestTooLargeError,
@@ -123,7 +123,7 @@ class ArrayPipeline:
         self.in_flight += 1
         return ArrayLease(self.config, rows, shapes)
 
-    def submit(self, lease: ArrayLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: ArrayLease, options: RequestOptions, done: Callable[[InferenceOutcome], None]) -> None:
         self.seen.append(options)
         loop = asyncio.get_running_loop()
         serving = self.config.serving
@@ -136,7 +136,7 @@ class ArrayPipeline:
             for timer in lease.timers:
                 timer.cancel()
             lease.used = tuple(member for member in members if member not in missing)
-            done(Outcome(verdict, missing) if missing else COMPLETE)
+            done(InferenceOutcome(verdict, missing) if missing else COMPLETE)
 
         def arrive(member: str) -> None:
             if member in self.held:
@@ -235,7 +235,7 @@ class ArrayItemLease:
 class ArrayItemPipeline(ArrayPipeline):
     """A fake transform dispatcher. `transform` maps an item to its result, or to the outcome of a failure."""
 
-    transform: Callable[[dict[str, Any]], dict[str, Any] | Outcome]
+    transform: Callable[[dict[str, Any]], dict[str, Any] | InferenceOutcome]
 
     def __init__(self, config: RuntimeConfig) -> None:
         super().__init__(config)
@@ -254,11 +254,11 @@ class ArrayItemPipeline(ArrayPipeline):
         self.leases.append(ArrayItemLease(self.config, rows, shapes, [bytearray(size) for size in sizes]))
         return self.leases[-1]
 
-    def submit(self, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: Any, options: RequestOptions, done: Callable[[InferenceOutcome], None]) -> None:
         def finish() -> None:
             for index, item in enumerate(lease.list_items()):
                 result = self.transform(item)
-                if isinstance(result, Outcome):
+                if isinstance(result, InferenceOutcome):
                     return done(replace(result, item=index))
                 lease.results.append(result)
             return done(self.outcome)

@@ -23,7 +23,7 @@ import tritonclient.grpc as triton_grpc
 import tritonclient.http as triton_http
 from tritonclient.utils import InferenceServerException
 
-from ensemble_runtime.server.dispatch.port import Outcome, TransformWorkerStatus, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, TransformWorkerStatus, Verdict
 from ensemble_runtime.server.gateway.admission import LargeBodyBuffer
 from ensemble_runtime.server.gateway.items import encoder, parser
 from ensemble_runtime.util.wire_elements import decode_texts, encode_texts
@@ -41,14 +41,14 @@ FILE = b"\x1f\x8b,\x00\xff no text\x00\x00"
 """It starts like gzip, is not UTF-8, and ends in zeros."""
 
 
-def detect(item: dict[str, Any]) -> dict[str, Any] | Outcome:
+def detect(item: dict[str, Any]) -> dict[str, Any] | InferenceOutcome:
     """Return a box for each byte of a file but its first, or the red channel of pixels as the mask."""
     image = item["image"]
     if not isinstance(image, bytes):
         return {"boxes": np.zeros((0, 6), np.float32), "mask": image[..., 0]}
     failures = {b"bad": Verdict.BAD_ITEM, b"huge": Verdict.ITEM_TOO_LARGE, b"bug": Verdict.TRANSFORM_FAILED}
     if image in failures:
-        return Outcome(failures[image], {}, message="the cause")
+        return InferenceOutcome(failures[image], {}, message="the cause")
     values = np.frombuffer(image[1:], np.uint8).astype(np.float32)
     return {"boxes": np.repeat(values[:, None], 6, axis=1), "mask": np.ones((image[0], len(values)), np.uint8)}
 
@@ -156,7 +156,7 @@ def test_optional_outputs_are_computed_only_on_request(scans: Any) -> None:
 
 
 def test_file_response_reports_missing_members_in_a_header(scans: Any, lane: str) -> None:
-    scans.pipeline.outcome = Outcome(Verdict.PARTIAL, {"b": "raised 'é\r\n'"})
+    scans.pipeline.outcome = InferenceOutcome(Verdict.PARTIAL, {"b": "raised 'é\r\n'"})
     response = scans.post(FILE, lane)
     parameters = json.loads(response.headers["inference-response-parameters"])
     assert (parameters["partial"], parameters["members_used"], response.body) == (True, "a,c", FILE[::-1])

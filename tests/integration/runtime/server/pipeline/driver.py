@@ -28,7 +28,7 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.backends.simulated import simulated_outputs
 from ensemble_runtime.server.dispatch.batching import Batcher
 from ensemble_runtime.server.dispatch.leases import UNSENT, RowLease
-from ensemble_runtime.server.dispatch.port import CellStatus, Outcome, RequestOptions
+from ensemble_runtime.server.dispatch.port import CellStatus, InferenceOutcome, RequestOptions
 from ensemble_runtime.server.dispatch.transforms.pipeline import TransformDispatcher
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.doorbells import Doorbells
@@ -62,7 +62,7 @@ class Clock:
 class Answer:
     """The result of one request."""
 
-    outcome: Outcome
+    outcome: InferenceOutcome
     output: np.ndarray | None
     members: dict[str, np.ndarray]
     disagreement: dict[str, np.ndarray] | None
@@ -90,11 +90,11 @@ class Client:
     def tell(self, value: Any) -> None:
         self.outbox.send(("told", value))
 
-    def submit(self, values: np.ndarray, **options: Any) -> tuple[RowLease, asyncio.Future[Outcome]]:
+    def submit(self, values: np.ndarray, **options: Any) -> tuple[RowLease, asyncio.Future[InferenceOutcome]]:
         """Lease, fill and submit; the caller releases."""
         lease = self.last_lease = self.batcher.lease(len(values), [values.shape[1:]])
         np.frombuffer(lease.input(0), values.dtype)[:] = values.reshape(-1)
-        future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[InferenceOutcome] = asyncio.get_running_loop().create_future()
         self.batcher.submit(lease, RequestOptions(**options), future.set_result)
         return lease, future
 

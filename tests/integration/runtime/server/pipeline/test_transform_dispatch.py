@@ -19,7 +19,7 @@ from PIL import Image
 
 from ensemble_runtime.server.dispatch.cascade.pipeline import CascadePipeline
 from ensemble_runtime.server.dispatch.port import (
-    Outcome,
+    InferenceOutcome,
     OverloadedError,
     RequestOptions,
     RequestTooLargeError,
@@ -42,17 +42,17 @@ class Stage:
         self.pipeline = client.dispatcher.wrap(rows or client.batcher.current)
         self.offset = (len(client.config.members) - 1) / 2
 
-    def submit(self, *items: np.ndarray, **options: Any) -> tuple[Any, asyncio.Future[Outcome]]:
+    def submit(self, *items: np.ndarray, **options: Any) -> tuple[Any, asyncio.Future[InferenceOutcome]]:
         lease = self.pipeline.lease(len(items), [(4,)])
         lease.input(0)[:] = np.stack(items).tobytes()
         return lease, self.submit_lease(lease, **options)
 
-    def submit_lease(self, lease: Any, **options: Any) -> asyncio.Future[Outcome]:
-        future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+    def submit_lease(self, lease: Any, **options: Any) -> asyncio.Future[InferenceOutcome]:
+        future: asyncio.Future[InferenceOutcome] = asyncio.get_running_loop().create_future()
         self.pipeline.submit(lease, RequestOptions(**options), future.set_result)
         return future
 
-    async def request(self, *items: np.ndarray, **options: Any) -> tuple[Outcome, np.ndarray | None]:
+    async def request(self, *items: np.ndarray, **options: Any) -> tuple[InferenceOutcome, np.ndarray | None]:
         lease, future = self.submit(*items, **options)
         outcome = await future
         outputs = np.array(lease.output(0)) if outcome.answered else None
@@ -528,7 +528,7 @@ async def copy_large_results(client: Any) -> None:
         may_copy.wait()
         return copy_result(*arguments, **options)
 
-    def submit_photo() -> tuple[Any, asyncio.Future[Outcome]]:
+    def submit_photo() -> tuple[Any, asyncio.Future[InferenceOutcome]]:
         lease = stage.pipeline.lease(1, [None], [len(body)])
         lease.input(0)[:] = body
         return lease, stage.submit_lease(lease)

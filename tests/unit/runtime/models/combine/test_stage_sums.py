@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.server.combiner import Combiner
 from ensemble_runtime.server.dispatch.batching import Batcher
-from ensemble_runtime.server.dispatch.port import COMPLETE, Outcome, RequestOptions
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, RequestOptions
 from ensemble_runtime.server.shm.codes import ARRIVED, CODE, RAISED, READY
 from ensemble_runtime.server.shm.doorbells import ring
 from ensemble_runtime.server.shm.member_queue import QueueConsumer
@@ -88,7 +88,7 @@ def test_each_request_gets_sum_of_its_stage(
     scene: Harness, requests: list[tuple[int, tuple[str, ...] | None, int]], order: list[int], unlucky: int | None
 ) -> None:
     """This holds for any report order and batching, and while another request fails."""
-    batcher, found = scene.batcher, dict[int, Outcome]()
+    batcher, found = scene.batcher, dict[int, InferenceOutcome]()
     leases = [batcher.lease(rows, [(3,)]) for rows, *_ in requests]
     for i, (lease, (rows, only, requested)) in enumerate(zip(leases, requests, strict=True)):
         row_ranges = ((0, min(requested, rows)),) if only else None

@@ -26,7 +26,7 @@ from ensemble_runtime.server.dispatch.port import (
     COMPLETE,
     CascadeStatus,
     Health,
-    Outcome,
+    InferenceOutcome,
     OverloadedError,
     RequestOptions,
     Verdict,
@@ -86,11 +86,11 @@ class Members:
             raise OverloadedError("full", 1.0)
         return rows
 
-    def submit(self, lease: Rows, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: Rows, options: RequestOptions, done: Callable[[InferenceOutcome], None]) -> None:
         asked = options.only or NAMES
         self.options.append(options)
         if self.fails in asked:
-            done(Outcome(Verdict.MEMBER_FAILED, {self.fails: "raised an error"}))
+            done(InferenceOutcome(Verdict.MEMBER_FAILED, {self.fails: "raised an error"}))
             return
         for first, count in options.row_ranges or ((0, lease.rows),):
             rows = slice(first, first + count)
@@ -129,9 +129,9 @@ def said(random: np.random.Generator, rows: int, sharpness: float = 3.0) -> NDAr
 
 def ask(
     cascade: CascadePipeline, rows: Rows, options: RequestOptions | None = None
-) -> tuple[Outcome, NDArray[np.float32]]:
+) -> tuple[InferenceOutcome, NDArray[np.float32]]:
     """Run a request and release it; return the outcome and a copy of the output."""
-    found: list[tuple[Outcome, NDArray[np.float32]]] = []
+    found: list[tuple[InferenceOutcome, NDArray[np.float32]]] = []
     cascade.submit(rows, options or RequestOptions(), lambda outcome: found.append((outcome, rows.whole.copy())))
     cascade.release(rows)
     assert rows.released == 1

@@ -23,7 +23,7 @@ from ensemble_runtime.server.combiner import Combiner, CombinerLock, InlineCombi
 from ensemble_runtime.server.dispatch.batching import Batcher
 from ensemble_runtime.server.dispatch.cascade import arithmetic
 from ensemble_runtime.server.dispatch.cascade.pipeline import CascadePipeline
-from ensemble_runtime.server.dispatch.port import Outcome, OverloadedError, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OverloadedError, RequestOptions, Verdict
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.codes import ARRIVED, CANCELLED, CODE, RAISED, READY, ROW_COUNT, SKIPPED, SLOT
 from ensemble_runtime.server.shm.doorbells import Doorbells, ring
@@ -57,7 +57,7 @@ class Request:
     said: Any
     """Each member's outputs, (rows, members, classes); a member fails on a row with a negative number."""
     began: float
-    outcomes: list[Outcome] = field(default_factory=list)
+    outcomes: list[InferenceOutcome] = field(default_factory=list)
 
 
 class Scene:
@@ -177,7 +177,7 @@ def test_large_request_owns_its_rows_while_a_thread_decides_them(seed: int, monk
 def test_cancellation_waits_for_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(arithmetic, "_MAX_INLINE_BYTES", 0)
     with open_quorum_scene() as scene:
-        lease, outcomes = scene.cascade.lease(2, [(len(MEMBERS), 3)]), list[Outcome]()
+        lease, outcomes = scene.cascade.lease(2, [(len(MEMBERS), 3)]), list[InferenceOutcome]()
         lease.input(0)[:] = np.full((2, len(MEMBERS), 3), 1 / 3, "f4").tobytes()
         scene.cascade.submit(lease, RequestOptions(), outcomes.append)
         scene.loop.run_soon()
@@ -231,7 +231,7 @@ def test_late_settlement_of_previous_stage_does_not_free_rows() -> None:
     )
     with arena_of(expand_config(config)) as (arena, doorbells):
         scene = Scene(arena, doorbells, Random(0))
-        lease, outcomes = scene.cascade.lease(2, [(len(MEMBERS), 3)]), list[Outcome]()
+        lease, outcomes = scene.cascade.lease(2, [(len(MEMBERS), 3)]), list[InferenceOutcome]()
         said = np.full((2, len(MEMBERS), 3), 1 / 3, "f4")
         said[0, 1] = -1
         lease.input(0)[:] = said.tobytes()

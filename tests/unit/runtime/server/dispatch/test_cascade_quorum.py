@@ -16,7 +16,7 @@ from ensemble_runtime.config import Cascade as Document
 from ensemble_runtime.config import Combination, Datatype, Rule, TensorSpec
 from ensemble_runtime.config.serving import Quorum
 from ensemble_runtime.server.dispatch.cascade.pipeline import CascadePipeline
-from ensemble_runtime.server.dispatch.port import COMPLETE, Outcome, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, RequestOptions, Verdict
 
 NAMES = ("a", "b", "c", "d", "e")
 COLUMNS, CLASSES = 2, 3
@@ -77,7 +77,7 @@ class Members:
         self.own.append(Rows(rows, shapes))
         return self.own[-1]
 
-    def submit(self, lease: Rows, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: Rows, options: RequestOptions, done: Callable[[InferenceOutcome], None]) -> None:
         assert lease.settled, "a late report would be taken for one of this stage"
         names = options.only or NAMES
         needed = self.config.serving.quorum.min_members if options.min_members is None else options.min_members
@@ -97,9 +97,9 @@ class Members:
         if late:
             self.now += max(0.0, DEADLINE - options.age)
         if len(names) - len(missing) >= needed:
-            done(Outcome(Verdict.PARTIAL, missing))
+            done(InferenceOutcome(Verdict.PARTIAL, missing))
         else:
-            done(Outcome(Verdict.TIMED_OUT if late else Verdict.MEMBER_FAILED, missing))
+            done(InferenceOutcome(Verdict.TIMED_OUT if late else Verdict.MEMBER_FAILED, missing))
 
     def release(self, lease: Rows) -> None:
         lease.released += 1
@@ -107,10 +107,10 @@ class Members:
     cancel = release
 
 
-def ask(cascade: CascadePipeline, x: NDArray[np.float32]) -> tuple[Outcome, NDArray[np.float32]]:
+def ask(cascade: CascadePipeline, x: NDArray[np.float32]) -> tuple[InferenceOutcome, NDArray[np.float32]]:
     lease = Rows(len(x), [(COLUMNS,)])
     lease.x[...] = x
-    found: list[tuple[Outcome, NDArray[np.float32]]] = []
+    found: list[tuple[InferenceOutcome, NDArray[np.float32]]] = []
     cascade.submit(lease, RequestOptions(), lambda outcome: found.append((outcome, lease.whole.copy())))
     cascade.release(lease)
     assert lease.released == 1
@@ -178,7 +178,7 @@ def test_cancellation_also_cancels_fallback(away: str, separate_leases: int) -> 
     cascade = CascadePipeline(pipeline, pipeline)
     lease, answer = Rows(1, [(COLUMNS,)]), pipeline.submit
 
-    def submit(asked: Rows, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def submit(asked: Rows, options: RequestOptions, done: Callable[[InferenceOutcome], None]) -> None:
         if options.only == ("a", "b"):
             answer(asked, options, done)
 

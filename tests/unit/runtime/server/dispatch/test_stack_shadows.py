@@ -16,7 +16,7 @@ import pytest
 
 from ensemble_runtime.server.combiner import Combiner
 from ensemble_runtime.server.dispatch.batching import Batcher
-from ensemble_runtime.server.dispatch.port import Outcome, OverloadedError, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OverloadedError, RequestOptions, Verdict
 from ensemble_runtime.server.dispatch.stacking import add_stacking
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.codes import ARRIVED, CODE, FIRST_ROW, RAISED, READY, ROW_COUNT
@@ -45,7 +45,7 @@ def predict(member: str, x: Any, stacked: Any) -> Any:
 class Request:
     lease: Any
     x: Any
-    outcomes: list[Outcome] = field(default_factory=list)
+    outcomes: list[InferenceOutcome] = field(default_factory=list)
 
 
 class Scene:
@@ -145,7 +145,7 @@ def test_request_for_one_member_is_freed_without_the_shadows() -> None:
     """A transform sends such requests for a `MemberPart`."""
     with open_scene() as scene:
         lease = scene.stack.lease(2, [(3,)])
-        outcomes: list[Outcome] = []
+        outcomes: list[InferenceOutcome] = []
         scene.batcher.submit(lease, RequestOptions(only=("base",), min_members=1), outcomes.append)
         scene.settle(*MEMBERS)
         scene.batcher.release(lease)

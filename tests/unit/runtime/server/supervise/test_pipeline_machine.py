@@ -21,7 +21,7 @@ from ensemble_runtime.models.combine.disagreement import disagreement
 from ensemble_runtime.server.combiner import Combiner, CombinerLock, InlineCombiner, gateways_with_unread_completions
 from ensemble_runtime.server.dispatch.batching import Batcher
 from ensemble_runtime.server.dispatch.leases import RowLease
-from ensemble_runtime.server.dispatch.port import COMPLETE, Outcome, OverloadedError, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, OverloadedError, RequestOptions, Verdict
 from ensemble_runtime.server.shm.arena import gateway_roles
 from ensemble_runtime.server.shm.codes import (
     ARRIVED,
@@ -58,7 +58,7 @@ class Request:
     quorum_at: float
     times_out_at: float
     disagreement: bool
-    outcomes: list[Outcome] = field(default_factory=list)
+    outcomes: list[InferenceOutcome] = field(default_factory=list)
     cancelled: bool = False
     arrived: dict[int, set[int]] = field(default_factory=lambda: defaultdict(set))
     failed: dict[int, set[int]] = field(default_factory=lambda: defaultdict(set))
@@ -108,7 +108,7 @@ class Pipeline(RuleBasedStateMachine):
         self.inputs_seen = 0
         self.loops, self.batchers = [SteppedLoop() for _ in range(gateways)], [NOBODY] * gateways
         self.requests: list[Request] = []
-        self.answered: list[tuple[Request, Outcome]] = []
+        self.answered: list[tuple[Request, InferenceOutcome]] = []
         for gateway in range(gateways):
             self.start_gateway(gateway)
         self.start_combiner()
@@ -437,7 +437,7 @@ class Pipeline(RuleBasedStateMachine):
         for request, outcome in answered:
             self.check(request, outcome)
 
-    def check(self, request: Request, outcome: Outcome) -> None:
+    def check(self, request: Request, outcome: InferenceOutcome) -> None:
         request.outcomes.append(outcome)
         assert len(request.outcomes) == 1, "answered twice"
         assert not request.cancelled, "answered after it was cancelled"
@@ -672,7 +672,7 @@ def test_request_in_flight_during_two_crashes_fails(play: Callable[..., Pipeline
         pipeline.alive[B] = False
         pipeline.reap(B)
     listen(pipeline)
-    assert request.outcomes == [Outcome(Verdict.MEMBER_FAILED, {"b": "died or hung on this request"})]
+    assert request.outcomes == [InferenceOutcome(Verdict.MEMBER_FAILED, {"b": "died or hung on this request"})]
     assert not pipeline.cells[B].consumer.waiting()
 
 
@@ -688,7 +688,7 @@ def test_request_without_possible_quorum_fails_at_once(play: Callable[..., Pipel
     pipeline.in_flight[B] = None
     ring(pipeline.doorbells.combiner)
     listen(pipeline)
-    assert request.outcomes == [Outcome(Verdict.MEMBER_FAILED, {"b": "returned NaN or infinity"})]
+    assert request.outcomes == [InferenceOutcome(Verdict.MEMBER_FAILED, {"b": "returned NaN or infinity"})]
 
 
 def test_report_is_processed_if_cell_dies_before_ringing(play: Callable[..., Pipeline]) -> None:
@@ -717,7 +717,7 @@ def test_deadline_survives_combiner_restart(play: Callable[..., Pipeline]) -> No
     answer(pipeline, "b")
     pipeline.let_time_pass(1.5)
     listen(pipeline)
-    assert request.outcomes == [Outcome(Verdict.PARTIAL, {"c": "did not answer in time"})]
+    assert request.outcomes == [InferenceOutcome(Verdict.PARTIAL, {"c": "did not answer in time"})]
     assert pipeline.arena.requests.flags[request.lease.slot] & CANCELLED, "it is not to be started any more"
 
 
@@ -729,7 +729,7 @@ def test_deadline_expired_on_arrival_applies_at_once(play: Callable[..., Pipelin
     answer(pipeline, "a")
     assert not request.outcomes
     answer(pipeline, "b")
-    assert request.outcomes == [Outcome(Verdict.PARTIAL, {"c": "did not answer in time"})]
+    assert request.outcomes == [InferenceOutcome(Verdict.PARTIAL, {"c": "did not answer in time"})]
 
 
 def test_partial_output_is_unchanged_by_combiner_restart_and_late_reports(
@@ -810,7 +810,7 @@ def test_members_whose_rows_have_another_shape_are_outvoted(play: Callable[..., 
     listen(pipeline)
     assert not request.outcomes, "there are no two that agree"
     answer(pipeline, "c")
-    assert request.outcomes == [Outcome(Verdict.PARTIAL, {"a": "returned a wrong shape"})]
+    assert request.outcomes == [InferenceOutcome(Verdict.PARTIAL, {"a": "returned a wrong shape"})]
 
 
 def test_late_cancellation_does_not_end_the_next_request(play: Callable[..., Pipeline]) -> None:

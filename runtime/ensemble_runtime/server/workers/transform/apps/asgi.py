@@ -23,7 +23,7 @@ from ensemble_runtime.server.shm.transform_channel import Command, Continue, Dro
 from ensemble_runtime.server.shm.transform_table import TransformTable
 from ensemble_runtime.server.workers.transform.apps.responses import format_status
 from ensemble_runtime.server.workers.transform.apps.runner import AppRunner, Exchange
-from ensemble_runtime.server.workers.transform.program import Program
+from ensemble_runtime.server.workers.transform.program import LoadedProgram
 from ensemble_runtime.server.workers.transform.session import WorkerSession
 
 _HELD_TASKS = 2**13
@@ -85,7 +85,7 @@ class AsgiRunner(AppRunner):
         self,
         app: AsgiApp,
         transform: PredictFunction,
-        program: Program,
+        program: LoadedProgram,
         table: TransformTable,
         session: WorkerSession,
         flush_files: Callable[[], None],

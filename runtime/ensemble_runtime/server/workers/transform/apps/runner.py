@@ -18,7 +18,7 @@ from ensemble_runtime.server.shm.transform_table import TransformTable
 from ensemble_runtime.server.workers.transform.apps.responses import ResponseFramer
 from ensemble_runtime.server.workers.transform.cell_members import CellMembers
 from ensemble_runtime.server.workers.transform.gpu import check_context
-from ensemble_runtime.server.workers.transform.program import Program
+from ensemble_runtime.server.workers.transform.program import LoadedProgram
 from ensemble_runtime.server.workers.transform.record_runner import RecordRunner
 from ensemble_runtime.server.workers.transform.session import WorkerSession
 
@@ -75,7 +75,7 @@ class AppRunner(RecordRunner):
     def __init__(
         self,
         transform: PredictFunction,
-        program: Program,
+        program: LoadedProgram,
         table: TransformTable,
         session: WorkerSession,
         flush_files: Callable[[], None],

@@ -15,7 +15,7 @@ from ensemble_runtime.programs.transforms.http_requests import HttpRequest
 from ensemble_runtime.server.shm.transform_channel import Command, Continue, Drop, RecordTask, Run
 from ensemble_runtime.server.shm.transform_table import TransformTable
 from ensemble_runtime.server.workers.transform.apps.runner import AppRunner, Exchange
-from ensemble_runtime.server.workers.transform.program import Program
+from ensemble_runtime.server.workers.transform.program import LoadedProgram
 from ensemble_runtime.server.workers.transform.session import WorkerSession
 
 
@@ -26,7 +26,7 @@ class WsgiRunner(AppRunner):
         self,
         app: WsgiApp,
         transform: PredictFunction,
-        program: Program,
+        program: LoadedProgram,
         table: TransformTable,
         session: WorkerSession,
         flush_files: Callable[[], None],
