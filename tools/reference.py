@@ -34,6 +34,16 @@ _LENGTH_BOUNDS = {
     "items": ("minItems", "maxItems"),
     "entries": ("minProperties", "maxProperties"),
 }
+_KUBERNETES_TYPES = (
+    "spec.placement.tolerations",
+    "spec.placement.env",
+    "spec.placement.volumes",
+    "spec.placement.volumeMounts",
+    "status.conditions",
+)
+"""Kubernetes documents the fields of these lists, so the page names only the supported ones."""
+_RULE_SHOWN_ELSEWHERE = re.compile(r"cannot be combined with|^missing; (goal|objective) |^file://|^expected pvc://")
+"""The messages of rules that the page of combinations, or the description of the field, already states."""
 _METAVARS = {int: "N", float: "NUMBER", Path: "PATH"}
 _MIN_SHARING_COMMANDS = 2
 """An argument or option that is identical in this many commands is described once, under "Shared parameters"."""
@@ -71,8 +81,8 @@ def _render_manifest() -> Iterator[str]:
     yield (
         "This page lists every field of the custom resources. It is generated from the models in\n"
         "`operator/ensemble_operator/api`, as are the CRDs, so `kubectl explain` shows the same descriptions.\n"
-        "The API server also enforces the validation rules below each table, and reports a violation with the\n"
-        "message shown. [Write a manifest](../lifecycle/import/write-a-manifest.md) has examples."
+        "The API server also enforces [the feature combinations](combinations.md) and the validation rules below each\n"
+        "table. [Write a manifest](../lifecycle/import/write-a-manifest.md) has examples."
     )
     for crd in crds().values():
         names, version = crd["spec"]["names"], crd["spec"]["versions"][0]
@@ -97,6 +107,8 @@ def _replace_repeated_types(path: str, schema: Schema, first_paths: dict[str, st
         schema: An OpenAPI schema.
         first_paths: The path of each object type that was visited so far, by its definition. It is updated.
     """
+    if path in _KUBERNETES_TYPES:
+        return _summarize_fields(schema)
     if "items" in schema:
         return {**schema, "items": _replace_repeated_types(f"{path}[]", schema["items"], first_paths)}
     if "properties" not in schema:
@@ -110,6 +122,15 @@ def _replace_repeated_types(path: str, schema: Schema, first_paths: dict[str, st
         for name, child in schema["properties"].items()
     }
     return {**schema, "properties": properties}
+
+
+def _summarize_fields(schema: Schema) -> Schema:
+    """Return the schema of a list with the paths of its items' fields in the description, in place of their rows."""
+    paths = [
+        f"`{name}`" for name, child, _ in _walk_fields("", schema["items"]) if "properties" not in _item_schema(child)
+    ]
+    description = f"{schema['description']} Fields: {', '.join(paths)}."
+    return {**schema, "description": description, "items": {"type": "object"}}
 
 
 def _render_sections(path: str, schema: Schema, prefix: str) -> Iterator[str]:
@@ -161,7 +182,9 @@ def _walk_fields(prefix: str, schema: Schema) -> Iterator[tuple[str, Schema, boo
 def _walk_rules(path: str, schema: Schema) -> Iterator[str]:
     """Yield a list item for every CEL rule at or below a schema, with the field that the rule reports."""
     for rule in schema.get("x-kubernetes-validations", ()):
-        yield f"- `{path}{rule.get('fieldPath', '')}`: {_escape(rule.get('message', rule['rule']))}"
+        message = rule.get("message", rule["rule"])
+        if not _RULE_SHOWN_ELSEWHERE.search(message):
+            yield f"- `{path}{rule.get('fieldPath', '')}`: {_escape(message)}"
     for name, child in schema.get("properties", {}).items():
         yield from _walk_rules(f"{path}.{name}", child)
     if "items" in schema:
@@ -363,19 +386,24 @@ def _render_values() -> Iterator[str]:
     yield (
         "The operator reads environment variables, which the chart sets from the values above. Each value under\n"
         "`settings` becomes the variable of the same name, so `settings.planSeconds` is `ENSEMBLES_PLAN_SECONDS`.\n"
-        "This table has the others, in which lists are comma-separated. An invalid setting stops the operator at\n"
+        "These tables have the others, in which lists are comma-separated. An invalid setting stops the operator at\n"
         "startup with exit code 78."
     )
     value_paths = _find_value_paths()
     variables = []
+    variables_of_value: dict[str, list[str]] = {}
     for name, field in settings.Settings.model_fields.items():
         if to_camel(name) in values["settings"]:
             continue
         variable = f"{settings.PREFIX}{name.upper()}"
         default = "required" if field.is_required() else _format_value(field.get_default(call_default_factory=True))
-        path = value_paths.get(variable)
-        description = f"See `{path}`." if path else _escape(field.description or "")
-        variables.append((f"`{variable}`", default, description))
+        if variable in value_paths:
+            variables_of_value.setdefault(value_paths[variable], []).append(f"`{variable}`")
+        else:
+            variables.append((f"`{variable}`", default, _escape(field.description or "")))
+    yield _render_table(
+        ("Value", "Variables"), [(f"`{path}`", ", ".join(names)) for path, names in variables_of_value.items()]
+    )
     yield _render_table(("Variable", "Default", "Description"), variables)
 
 
