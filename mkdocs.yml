@@ -150,7 +150,6 @@ nav:
       - design/life-of-a-request.md
       - design/planner.md
       - design/reconcile.md
-      - design/operator.md
       - design/recovery.md
       - design/inventory.md
       - design/model-fusion.md

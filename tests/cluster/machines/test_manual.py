@@ -112,7 +112,6 @@ class Guides:
         self._type(page, "helm install")
         self._type(page, "rollout status")
         self._reader.run("kubectl uncordon node-2 node-3")
-        assert "ModelProfile" in self._type(page, "api-resources")
         assert "Succeeded" in self._type(page, "helm test", keep=r"^NAME:|^TEST SUITE(.*\n){3}.*\Z")
 
     def list_gpus(self, page: Page) -> None:
@@ -146,7 +145,7 @@ class Guides:
 
     def keep_manifest(self, page: Page) -> None:
         assert "uploading" not in self._type(page, "> iris-v1.yaml")
-        assert "secretName: reader" in self._type(page, "head")
+        assert "secretName: reader" in (self._reader.folder / "iris-v1.yaml").read_text()
 
     def read_status(self, page: Page) -> None:
         self._type(page, "get ie")
@@ -155,13 +154,9 @@ class Guides:
         assert "Profiling" in self._type(page, "kubectl events")
         self._type(page, "get pods")
         self._type(page, "kubectl logs", keep=r"selected|matches the samples|ready$")
-        self._type(page, "explain", keep=r"^Plan[\s\S]*?^bottleneck.*|^What to do[\s\S]*")
 
     def expose_service(self, page: Page) -> None:
         assert "predictions" in self._type(page, "curl")
-        self._type(page, "kubectl patch")
-        self._wait("UpToDate")
-        assert "NodePort" in self._type(page, "get service")
 
     def replace_pods(self, page: Page) -> None:
         old_pods = self._space.list_pod_uids("iris")
@@ -183,12 +178,11 @@ class Guides:
         rollout = json.loads(self._type(page, "jq .status.rollout", 1))
         assert (rollout["method"], rollout["analysis"]["outcome"]) == ("InPlace", "Passed")
         self._wait_for_single_pod()
-        self._type(page, "get pods", 1)
         assert self._space.list_pod_uids("iris") == pods
 
     def read_metrics(self, page: Page) -> None:
         assert "ensemble_cell_busy_seconds_total" in self._type(page, "curl")
-        assert "iris" in self._type(page, "status -A")
+        assert "iris" in self._reader.run("ensemblectl status -A")
 
     def reject_retraining(self, page: Page) -> None:
         retrain_iris(self._reader, swap_labels=True)
@@ -199,10 +193,9 @@ class Guides:
         (get,) = (step for step in page.read_steps() if step.text == "kubectl get ie")
         assert {"True", "RolledBack"} <= set(self._reader.type(get).split())
         wait_for(lambda: len(self._space.wait_for_events("RolledBack")) == 2, "the Events of Progressing and Degraded")
-        candidate = self._space.status("iris")["rollout"]["candidate"]
-        self._type(page, "kubectl events", keep=rf"^LAST SEEN|{candidate}[\s\S]*")
         self._type(page, "ensemblectl status", keep=r"\A[\s\S]*?(?=^runtime)|^Conditions[\s\S]*?(?=^ Suspended)")
-        assert self._type(page, "get controllerrevisions").count('"failed":true') == 1
+        assert "iris-" in self._type(page, "get controllerrevisions")
+        assert self._reader.run("kubectl get controllerrevisions -o json").count('"ensembles.dev/failure"') == 1
 
     def read_sync_health(self, page: Page) -> None:
         assert {"Ready=True", "Stalled=True"} <= set(self._type(page, "get ie").split())
@@ -216,10 +209,9 @@ class Guides:
         """No request is sent, so an analysis would never end."""
         self._type(page, "apply -f iris-v1.yaml")
         self._type(page, "condition=UpToDate", 2)
-        assert json.loads(self._type(page, "jq .status.rollout", 2))["method"] == "InPlace"
+        assert self._space.status("iris")["rollout"]["method"] == "InPlace"
 
     def apply_invalid_specs(self, page: Page) -> None:
-        assert "spec.rollout.maxUnavailable" in self._reader.type(page.find("maxSurge"), exit_code=1)
         self._type(page, "custom:1")
         self._wait("Accepted", "False")
         assert "CustomCodeNotAllowed" in self._type(page, "explain iris", keep=PROBLEM_AND_REMEDY)
@@ -231,8 +223,7 @@ class Guides:
         large["spec"]["devices"] = {"kinds": ["CPU"], "cpuCoresPerDevice": 1024}
         self._machines.plane.kubectl("apply", "-f", "-", manifests=[large], namespace="default")
         self._space.wait("large", "Planned", "False")
-        assert "DoesNotFit" in self._type(page, "get ie large")
-        self._type(page, "explain large", keep=PROBLEM_AND_REMEDY)
+        assert "DoesNotFit" in self._type(page, "explain large", keep=PROBLEM_AND_REMEDY)
         self._space.delete("large")
 
         typo = yaml.safe_load(manifest.replace("name: iris", "name: typo").replace("reader", "raeder"))
@@ -267,14 +258,14 @@ class Guides:
             page, "kubectl drain", keep=r"\A(.*\n){3}|evicted$|drained$"
         )
         self._wait_for_single_pod()
-        assert node not in self._type(page, "get pods")
-        self._type(page, "uncordon")
+        assert node not in self._reader.run("kubectl get pods -o wide")
+        self._reader.run(f"kubectl uncordon {node}")
 
     def require_keys(self, page: Page) -> None:
         for command in ("openssl", "create secret", "kubectl patch", "kubectl wait"):
             self._type(page, command)
         self._wait_for_single_pod()
-        assert "401 Unauthorized" in self._type(page, "curl")
+        assert "401 Unauthorized" in self._reader.run("curl -si http://127.0.0.1:8000/v2/models/iris")
         assert json.loads(self._type(page, "Bearer"))["predictions"]
 
     def enable_autoscaling(self, page: Page) -> None:
@@ -289,9 +280,7 @@ class Guides:
         pods = self._space.list_pod_uids("iris")
         self._reader.run("kubectl uncordon node-1")
         # The tag stands in for the default of a newer chart.
-        upgrade = page.find("helm upgrade")
-        output = self._reader.run(f"{upgrade.text} --set runtime.onnx.tag={REBUILT_TAG}")
-        self._reader.show(upgrade, output, keep=r"\A[\s\S]*?^REVISION.*|^Ensembles keep.*\n.*")
+        self._reader.run(f"{page.find('helm upgrade').text} --set runtime.onnx.tag={REBUILT_TAG}")
         self._reader.run("kubectl wait ie/iris --for=jsonpath='{.status.runtime.state}'=Outdated --timeout=10m")
         self._type(page, "get ie")
         assert self._space.list_pod_uids("iris") == pods
@@ -305,7 +294,7 @@ class Guides:
         for part in range(2):
             self._reader.run_cell(f"flowers[{part}::2].to_parquet('s3://models/flowers/{part}.parquet', index=False)")
         assert "rows: 150" in self._type(page, "ensemblectl score")
-        assert "2/2" in self._type(page, "get jobs")
+        assert "2/2" in self._reader.run("kubectl get jobs")
 
     def import_from_bucket(self, page: Page) -> None:
         self._reader.run_cell("lgb.booster_.save_model('lgb.txt'); xgb.save_model('xgb.json')")

@@ -56,8 +56,7 @@ def test_tutorial_serves_digits_and_rolls_out_a_change(quick_start: QuickStart) 
     quick_start.follow(printed.__setitem__)
     for step in Page("docs/start/kubernetes.md").read_steps():
         if step.output is not None:
-            keep = r"^Plan[\s\S]*?^bottleneck.*|^What to do[\s\S]*" if "explain" in step.text else None
-            step.show(printed[step.text], replace={quick_start.namespace: "default"}, keep=keep)
+            step.show(printed[step.text], replace={quick_start.namespace: "default"})
     assert not list_problems(quick_start.read_status())
     assert "mlp" in printed["kubectl ensemble explain digits"]
     held_out = quick_start.held_out()

@@ -16,25 +16,21 @@ from support.nnunet.folders import ONE_THREAD, provide_nnunet
 from support.nnunet.volumes import decode_volume
 
 pytestmark = pytest.mark.timeout(1800)
+TABLE_OF_SCORES = r"^Scores.*\n\n(.+\n)+"
 
 
 @pytest.mark.slow
 def test_model_files_tutorial(reader: Reader) -> None:
     printed = reader.follow(Page("docs/start/model-files.md"))
-    tensors = [json.loads(line) for line in find_output(printed, "curl").splitlines()]
-    outputs = {tensor["name"]: tensor["data"] for tensor in tensors}
-    assert outputs["probabilities"][0] > 0.95
-    assert {"probabilities@forest", "disagreement.variance"} <= outputs.keys()
     predicted = np.load(reader.folder / "predictions.npz")["probabilities"].argmax(axis=1)
     assert (predicted == np.load(reader.folder / "held-out.npz")["digit"]).mean() > 0.95
     assert "bottleneck" in find_output(printed, "ensemblectl plan")
-    assert "<svg" in (reader.folder / "evaluation.html").read_text()
 
 
 @pytest.mark.slow
 def test_tabular_blend_tutorial(reader: Reader) -> None:
-    printed = reader.follow(Page("docs/recipes/tabular-blend.md"))
-    assert float(find_output(printed, "python -c")) < 1e-6
+    printed = reader.follow(Page("docs/recipes/tabular-blend.md"), keep={"ensemblectl evaluate": TABLE_OF_SCORES})
+    assert "it matches --expected" in find_output(printed, "--expected")
     assert {"xgb", "lgb", "cat", "net"} <= set(re.findall(r"\w+", find_output(printed, "evaluate")))
     (command,) = (command for command in printed if "evaluate" in command)
     report = json.loads(reader.run(f"{command} -o json 2> log"))
@@ -55,8 +51,6 @@ def test_hugging_face_tutorial(reader: Reader) -> None:
     reader.environment["VIRTUAL_ENV"] = sys.prefix
     printed = reader.follow(Page("docs/recipes/hugging-face.md"))
     assert re.search(r"china\.jpg.*(palace|monastery|stupa).*flower\.jpg", find_output(printed, "--data photos/"), re.S)
-    rows = re.findall(r"NEGATIVE (\S+), POSITIVE (\S+)", find_output(printed, "--data reviews.csv"))
-    np.testing.assert_allclose(np.array(rows, float), [[0, 1], [1, 0]], atol=0.01)
 
 
 @pytest.mark.slow

@@ -35,7 +35,7 @@ def test_verify(countries: Reader) -> None:
     assert "4 of 4" in countries.type(page.find("--verbose"))
     countries.type(page.find("notebook-weighted.csv"), exit_code=79)
     countries.type(page.find("--write"))
-    assert "ensemble.samples.npz" in countries.type(page.find("grep"))
+    assert "ensemble.samples.npz" in (countries.folder / "ensemble.yaml").read_text()
 
 
 def test_score(countries: Reader) -> None:
@@ -44,7 +44,7 @@ def test_score(countries: Reader) -> None:
     countries.type(page.find("Atlantis"))
     countries.type(page.find("ensemblectl score"), exit_code=3)
     assert "India 2007" in countries.type(page.find("read_parquet"))
-    assert json.loads(countries.type(page.find("_SUCCESS")))["badRows"] == 1
+    assert json.loads((countries.folder / "scores/_SUCCESS").read_text())["badRows"] == 1
     assert "income" in json.loads(countries.type(page.find("_errors")))["reason"]
 
 

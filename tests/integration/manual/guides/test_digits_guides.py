@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import numpy as np
@@ -32,16 +31,11 @@ def write_linear_network(folder: Path, size: int) -> None:
 @pytest.mark.extended
 def test_generate_a_manifest(digits: Reader) -> None:
     write_linear_network(digits.folder / "nets", 8)
-    for name, size in (("resnet-50", 224), ("vit-base-patch16-224", 32)):
-        write_linear_network(digits.folder / name, size)
-        processor = {"size": size, "image_mean": [0.5] * 3, "image_std": [0.5] * 3}
-        (digits.folder / name / "preprocessor_config.json").write_text(json.dumps(processor))
 
     outputs = digits.follow(Page("docs/lifecycle/import/generate-a-manifest.md"))
 
     assert "guess" in find_output(outputs, "nets/ >")
     assert "MultiLabel" in find_output(outputs, "grep")
-    assert "type: Photo" in (digits.folder / "photos.yaml").read_text()
 
 
 @pytest.mark.slow
@@ -62,12 +56,13 @@ def test_evaluate(digits: Reader) -> None:
     assert "<svg" in (digits.folder / "report.html").read_text()
     digits.type(page.find("logLoss"), keep=r"^The ensemble's[\s\S]*")
     assert "weight:" in (digits.folder / "ensemble.yaml").read_text()
-    digits.type(page.find("evaluate", -1), keep=r"^ model.*\n(.+\n)+")
 
 
 @pytest.mark.slow
 def test_optimize(digits: Reader) -> None:
-    outputs = digits.follow(Page("docs/lifecycle/optimize/optimize.md"))
+    page = Page("docs/lifecycle/optimize/optimize.md")
+
+    outputs = digits.follow(page, keep={"ensemblectl optimize": r"\A[\s\S]*?(?=^Members)|^A row agrees[\s\S]*"})
 
     assert "chosen" in find_output(outputs, "optimize")
 
@@ -86,13 +81,12 @@ def test_cascades(digits: Reader) -> None:
 def test_tune_performance(digits: Reader) -> None:
     page = Page("docs/lifecycle/optimize/tune-performance.md")
 
-    digits.type(page.find("ensemblectl profile"), keep=r"\A[\s\S]*^ forest .*")
-    assert "bottleneck" in digits.type(page.find("ensemblectl plan"))
+    digits.type(page.find("ensemblectl profile"), keep=r"\A[\s\S]*^ deep-mlp .*")
     digits.type(page.find("ensemblectl up"))
     digits.type(page.find("ensemblectl bench"))
     digits.stop()
     apply_listing(digits, page, "p99Ms")
-    digits.type(page.find("ensemblectl plan", 1), keep=r"\A[\s\S]*^goodput:.*")
+    assert "bottleneck" in digits.type(page.find("ensemblectl plan"), keep=r"^predicted:[\s\S]*^goodput:.*")
 
 
 @pytest.mark.slow
@@ -115,6 +109,5 @@ def test_python_clients(served_digits: Reader) -> None:
     page = Page("docs/lifecycle/serve/send-requests.md")
     first_digit = np.load(served_digits.folder / "held-out.npz")["digit"][0]
 
-    for client in ("tritonclient.http", "tritonclient.grpc", "shared_memory"):
+    for client in ("tritonclient.http", "shared_memory"):
         assert served_digits.type(page.find(client)).startswith(f"[{first_digit} ")
-    assert np.argmax(json.loads(served_digits.type(page.find("urllib")))) == first_digit

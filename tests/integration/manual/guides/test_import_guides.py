@@ -35,7 +35,8 @@ def test_export(reader: Reader) -> None:
 
     outputs = reader.follow(Page("docs/lifecycle/import/export.md"))
 
-    assert "model.onnx" in find_output(outputs, "ls models")
+    assert "model.onnx" in find_output(outputs, "ensemblectl export")
+    assert (reader.folder / "models/fold0/config.json").exists()
 
 
 @pytest.mark.hub
@@ -45,9 +46,11 @@ def test_photos(reader: Reader) -> None:
         shutil.copy(photo, reader.folder / "photos")
 
     outputs = reader.follow(Page("docs/lifecycle/import/photos.md"))
+    reader.serve("ensemblectl up ensemble.yaml")
     response = reader.type(Page("docs/lifecycle/serve/send-requests.md").find("china.jpg"))
 
-    assert "palace" in find_output(outputs, "predict")
+    assert "type: Photo" in find_output(outputs, "grep")
+    assert "palace" in response
     assert len(json.loads(response)) == 3
 
 
@@ -92,7 +95,7 @@ def test_training_versions(reader: Reader) -> None:
 
     outputs = reader.follow(Page("docs/lifecycle/import/training-versions.md"))
 
-    assert "scikit-learn==1.5.2" in find_output(outputs, "grep")
+    assert "scikit-learn==1.5.2" in (reader.folder / "ensemble.yaml").read_text()
     assert "1 of 1" in find_output(outputs, "verify")
 
 

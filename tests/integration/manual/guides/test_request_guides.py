@@ -19,7 +19,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 TRANSFORMS_GUIDE = Page("docs/lifecycle/extend/transforms.md")
 NEEDS_ANOTHER_SERVER = ("ensemble/progress", "shard/infer")
 REJECTED = ("countries/unload", '"high"')
-EXCERPTS = {"countries/stats": r"\A(.*\n){25}", "ensemble/status": r"\A(.*\n){20}", "/metrics": r"\A(.*\n){9}"}
+EXCERPTS = {
+    "/config": r"\A(.*\n){14}",
+    "countries/stats": r"\A(.*\n){12}",
+    "ensemble/status": r"\A(.*\n){9}",
+    "openapi.json": r"\A(.*\n){9}",
+    "/metrics": r"\A(.*\n){3}",
+}
 PAUSING_MEMBER = """
 import os, time
 

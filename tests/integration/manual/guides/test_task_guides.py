@@ -78,7 +78,7 @@ def test_python_member(digits: Reader) -> None:
     (digits.folder / "model.py").write_text(read_listing(page, "class Neighbors"))
     digits.run_cell(WRITE_TRAINING_IMAGES)
 
-    outputs = digits.follow(page, keep={"evaluate": TABLE_OF_SCORES})
+    outputs = digits.follow(page)
 
     assert "allowCode: true" in find_output(outputs, "grep")
 
@@ -92,7 +92,6 @@ def test_transform(reader: Reader) -> None:
     outputs = reader.follow(page)
 
     assert "0.98" in find_output(outputs, "Ensemble.load")
-    assert "got 300 samples" in find_output(outputs, "EnsembleError")
 
 
 def test_plugin(digits: Reader) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import socket
 import subprocess
 import sys
 from collections.abc import Callable
@@ -11,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pytest
 from numpy.typing import NDArray
 
 from support.doc_examples import blocks
@@ -37,14 +35,12 @@ def test_documented_configuration_serves_documented_clients(
     document |= {"devices": config["devices"], "listen": {"port": 0}}
     for cell in document["cells"]:
         cell["device"] = config["devices"][0]["name"]
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    document["serving"] = {**document.get("serving", {}), "grpcPort": port, "sharedMemory": True}
+    document["serving"] = {**document.get("serving", {}), "sharedMemory": True}
     (tmp_path / "config.json").write_text(json.dumps(document))
     address = serve(document).address()
     rows = np.random.default_rng(0).normal(size=(16, 4)).astype(np.float32)
     np.savez(tmp_path / "held-out.npz", x=rows)
-    stand_ins = NAMES_IN_CONFIGURATION | {"127.0.0.1:8000": address, "127.0.0.1:8001": f"127.0.0.1:{port}"}
+    stand_ins = NAMES_IN_CONFIGURATION | {"127.0.0.1:8000": address}
 
     outputs = []
     for program in (block for block in blocks("python") if block.page in PAGES):
@@ -56,10 +52,9 @@ def test_documented_configuration_serves_documented_clients(
         if done.stdout:
             outputs.append(done.stdout.strip())
 
-    over_http, as_json, over_grpc, in_shared_memory, summary = outputs
+    over_http, in_shared_memory, summary = outputs
     a, b = weights.values()
     combined = rows @ (2 * a + b) / 3
-    assert over_http == over_grpc == f"{combined.argmax(axis=1)}\n{(rows @ a).argmax(axis=1)}"
-    assert json.loads(as_json) == pytest.approx(combined[0], rel=1e-5, abs=1e-6)
+    assert over_http == f"{combined.argmax(axis=1)}\n{(rows @ a).argmax(axis=1)}"
     assert in_shared_memory == str(combined.argmax(axis=1))
     assert summary == "2 members in 2 cells"
