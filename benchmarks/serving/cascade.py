@@ -29,7 +29,7 @@ from ensemble_runtime.config.combination import default_stages
 from ensemble_runtime.models.evaluation.selection import MemberPredictions
 from ensemblectl.checking.evaluate.cascade_fitting import CascadeFitter
 from ensemblectl.checking.evaluate.commands import EvaluatedMember
-from ensemblectl.checking.tuning.configurations import Configuration, Option
+from ensemblectl.checking.tuning.configurations import Configuration, MemberOption
 
 INPUT = TensorSpec(name="x", datatype=Datatype.FP32, shape=(SIDE * SIDE,))
 MODELS = Path(__file__).parents[1] / "build" / "cascade"
@@ -112,7 +112,7 @@ class Ensemble:
     def found(self, agreement: float) -> Configuration:
         """Tune a cascade as `ensemblectl evaluate --labels` would."""
         options = [
-            Option(cost.seconds, [values], cost.batch_seconds, cost.batch_size)
+            MemberOption(cost.seconds, [values], cost.batch_seconds, cost.batch_size)
             for cost, values in zip(self.costs.values(), self.members.values, strict=True)
         ]
         fitter = CascadeFitter(self.served(None, min(SIZES)), options, self.labels, agreement)

@@ -14,7 +14,7 @@ from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.data.versions.installed import read_installed_versions
 from ensemble_runtime.errors import EnsembleError, VerificationError
 from ensemblectl.checking.verify.members import start_server
-from ensemblectl.checking.verify.saved import read_current_results, verify_saved
+from ensemblectl.checking.verify.stored.saved import read_current_results, verify_saved
 from ensemblectl.cluster.push.images.check import MANIFEST_FILE, CheckReport
 from ensemblectl.errors import RuntimeEndedError
 from ensemblectl.util.manifests.files import read_manifest

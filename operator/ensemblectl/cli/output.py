@@ -1,4 +1,8 @@
-"""Command output: results go to stdout as a table, JSON or YAML; messages and progress go to stderr."""
+"""Command output: results go to stdout as a table, JSON or YAML; messages and progress go to stderr.
+
+Stdout is often piped into a file or another program, so it holds nothing but the result. Where stderr is no terminal, a
+long step writes log lines instead of a progress bar.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +11,17 @@ import os
 import shutil
 import sys
 import textwrap
+import threading
+import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from ensemble_runtime.errors import DataError
-from ensemblectl.cli.progress_log import ProgressLog
 from ensemblectl.util.json_text import to_json
-from ensemblectl.util.messages import logger, note, set_progress_display
+from ensemblectl.util.messages import announce, logger, note, set_progress_display
 from ensemblectl.util.reports.terminal import stdout_console
 
 if TYPE_CHECKING:
@@ -25,6 +31,8 @@ if TYPE_CHECKING:
 _DEFAULT_WIDTH = 80
 BAD_ROWS_EXIT_CODE = 3
 """The exit code of a command that has finished, except for bad rows."""
+INTERVAL_SECONDS = 15.0
+"""A shorter step logs nothing."""
 
 
 class OutputFormat(StrEnum):
@@ -33,6 +41,21 @@ class OutputFormat(StrEnum):
     TABLE = "table"
     JSON = "json"
     YAML = "yaml"
+
+
+@dataclass
+class _Task:
+    description: str
+    total: float | None
+    completed: float = 0.0
+    detail: str = ""
+    visible: bool = True
+
+    def describe(self) -> str:
+        parts = [self.detail] if self.detail else []
+        if self.total:
+            parts.append(f"{self.completed / self.total:.0%}")
+        return f"{self.description}: {', '.join(parts)}" if parts else self.description
 
 
 def emit(output: OutputFormat, document: Any, render: Callable[[], RenderableType]) -> None:
@@ -129,3 +152,43 @@ def show_messages_on_stderr() -> None:
     logger.setLevel(logging.INFO)
     logger.propagate = False
     set_progress_display(_open_progress_bar)
+
+
+class ProgressLog:
+    """A `ProgressDisplay` with its own thread, so that a step which blocks without any update is still reported."""
+
+    def __init__(self, interval: float = INTERVAL_SECONDS) -> None:
+        self._interval = interval
+        self._tasks: list[_Task] = []
+        self._is_closed = threading.Event()
+        self._thread = threading.Thread(target=self._log_tasks, name="progress", daemon=True)
+
+    def __enter__(self) -> Self:
+        """Start logging."""
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Stop logging."""
+        self._is_closed.set()
+        self._thread.join()
+
+    def add_task(self, description: str, *, total: float | None = None, **fields: Any) -> _Task:
+        """See `ProgressDisplay.add_task`."""
+        task = _Task(description, total, **fields)
+        self._tasks.append(task)
+        return task
+
+    def update(self, task: _Task, /, **fields: Any) -> None:
+        """See `ProgressDisplay.update`."""
+        task.completed += fields.pop("advance", 0)
+        for name, value in fields.items():
+            if value is not None:  # as in rich, None leaves a field unchanged
+                setattr(task, name, value)
+
+    def _log_tasks(self) -> None:
+        started = time.monotonic()
+        while not self._is_closed.wait(self._interval):
+            for task in self._tasks:
+                if task.visible:
+                    announce(f"{task.describe()} (after {time.monotonic() - started:.0f} s)")

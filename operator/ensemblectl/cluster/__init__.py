@@ -1,4 +1,4 @@
-"""Works with a cluster: `push` publishes an ensemble, `inspection` reads what runs, and `doctor` checks its nodes.
+"""Works with a cluster: `push` publishes, `inspection` reads what runs, `upgrades` restarts it, and `doctor` checks.
 
 Everything here uses the user's own credentials, and writes none of them into a manifest or a log.
 

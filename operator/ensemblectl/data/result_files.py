@@ -42,7 +42,7 @@ def list_large_outputs(
     return names
 
 
-class ResultWriter:
+class ResultFileWriter:
     """Names and encodes large results. The first large output is STEM.SUFFIX, and each other OUTPUT/STEM.SUFFIX."""
 
     def __init__(self, server: ServedModel, large_outputs: list[str]) -> None:

@@ -1,4 +1,8 @@
-"""Selects the rows of `--data` on which members are profiled."""
+"""Selects the rows of `--data` on which members are profiled, and the items on which transforms are.
+
+The cost of a text, a tree or a photo depends on its content, so synthetic inputs can mislead the planner. A file may be
+sorted, so the sample comes from all over it.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +20,19 @@ from numpy.typing import NDArray
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.stacking import request_inputs
+from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.models.backends.checks import random_rows
+from ensemblectl.clients.gateway.files import FileValue, read_file
 from ensemblectl.data.inputs import DataOptions
 from ensemblectl.data.item_rows import split_items
 from ensemblectl.data.labels import read_held_out
 
 _MAX_ROWS, _MAX_BYTES = 4096, 16 * 2**20
 _GOLDEN_RATIO = (5**0.5 - 1) / 2
+_MAX_ITEMS = 128
+_MAX_BYTES = 64 * 2**20
+"""No further item is added to a sample of this size."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +44,7 @@ class SampleFile:
 
 
 @dataclass(frozen=True)
-class Sample:
+class ProfilingRows:
     """Rows to profile on."""
 
     digest: str
@@ -43,7 +52,7 @@ class Sample:
     """An npz file; see the runtime's `profiling.batches.read_sample`."""
 
 
-def read_sample(ensemble: InferenceEnsemble, file: SampleFile) -> Sample:
+def read_sample(ensemble: InferenceEnsemble, file: SampleFile) -> ProfilingRows:
     """Read a data file as `evaluate` does, and select rows from all over it.
 
     The cost of a row depends on its length. Rows are therefore ordered so that any few consecutive ones cover the range
@@ -74,7 +83,7 @@ def read_sample(ensemble: InferenceEnsemble, file: SampleFile) -> Sample:
     for array in stacked:
         digest.update(repr(array.shape).encode() + array.tobytes())
     np.savez(content, *stacked)
-    return Sample(digest.hexdigest(), content.getvalue())
+    return ProfilingRows(digest.hexdigest(), content.getvalue())
 
 
 def _append_stacked_inputs(rows: list[list[NDArray[Any]]], stacked_inputs: Sequence[TensorSpec]) -> None:
@@ -102,3 +111,39 @@ def _encode_row(spec: TensorSpec, row: Any, index: int) -> NDArray[Any]:
     if (size := max(map(len, texts), default=0)) > spec.itemsize:
         raise DataError(f"{where} has a text of {size} bytes, expected at most {spec.itemsize}; see `maxBytes`")
     return np.array(texts, spec.numpy).reshape(values.shape)
+
+
+def read_item_sample(ensemble: InferenceEnsemble, file: SampleFile) -> ProfilingRows:
+    """Read a data file as `evaluate` does, and select items from all over it, as `TransformProfileRequest.data`.
+
+    Raises:
+        DataError: The data is unreadable, or does not match the inputs of a request.
+    """
+    inputs = ensemble.spec.request_signature.inputs
+    columns = read_held_out(ensemble, file.path, None, file.options).arrays
+    total = len(columns[inputs[0].name])
+    arrays: dict[str, Any] = {}
+    digest = hashlib.sha256()
+    size = 0
+    for index in np.random.default_rng(0).permutation(total)[:_MAX_ITEMS]:
+        for spec in inputs:
+            values = _encode_value(spec, columns[spec.name][index])
+            arrays[f"{index}/{spec.name}"] = values
+            digest.update(repr(values.shape).encode() + values.tobytes())
+            size += values.nbytes
+        if size >= _MAX_BYTES:
+            break
+    content = io.BytesIO()
+    np.savez(content, **arrays)
+    return ProfilingRows(digest.hexdigest(), content.getvalue())
+
+
+def _encode_value(spec: ItemSpec, value: Any) -> NDArray[Any]:
+    """Return one input of an item as a transform receives it."""
+    if spec.media_types and isinstance(value, FileValue):
+        return np.frombuffer(read_file(value), np.uint8)
+    values = np.asarray(value)
+    if not spec.text:
+        return values.astype(spec.numpy, copy=False)
+    texts = [x if isinstance(x, bytes) else str(x).encode(errors="replace") for x in values.ravel().tolist()]
+    return np.array(texts, np.bytes_).reshape(values.shape)

@@ -17,8 +17,8 @@ from numpy.typing import ArrayLike, NDArray
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.clients.gateway.explanations import Explanations, ExplanationTarget, explain_rows
 from ensemblectl.clients.gateway.files import to_object_array
+from ensemblectl.clients.gateway.function_calls import RecordClient
 from ensemblectl.clients.gateway.inference import holds_json, mask_nan_labels, predict
-from ensemblectl.clients.gateway.records import RecordClient
 from ensemblectl.clients.gateway.results import list_rows
 from ensemblectl.clients.gateway.unknown_categories import describe_unknown_categories
 from ensemblectl.clients.host.pool import HOSTS

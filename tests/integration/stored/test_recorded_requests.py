@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import urllib3
 
-from ensemblectl.checking.verify.saved import read_saved_results
+from ensemblectl.checking.verify.stored.saved import read_saved_results
 from ensemblectl.util.manifests.files import read_manifest
 from support.fixed_profiles import pin_plan
 from support.main_job import Workspace

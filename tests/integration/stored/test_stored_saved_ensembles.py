@@ -21,7 +21,7 @@ import yaml
 from ensemble_operator.manifests.transforms import build_profile_request
 from ensemble_runtime.commands.profiling.transforms import _read_stored_requests
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
-from ensemblectl.checking.verify.saved import read_saved_results, verify_saved
+from ensemblectl.checking.verify.stored.saved import read_saved_results, verify_saved
 from ensemblectl.util.manifests.files import read_manifest
 from support.fixed_profiles import add_fixed_profiles
 from support.main_job import Workspace, read_json

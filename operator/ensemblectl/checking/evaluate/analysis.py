@@ -29,19 +29,19 @@ from ensemblectl.checking.evaluate.cascade_fitting import CascadeFitter, NoCasca
 from ensemblectl.checking.evaluate.commands import EvaluationRequest
 from ensemblectl.checking.evaluate.postprocessed import PostprocessedResults
 from ensemblectl.checking.evaluate.report import (
-    Analysis,
     BaselineScores,
     Disagreement,
     ExactCascade,
     FittedWeights,
     MemberScores,
+    OutputAnalysis,
     Scores,
     Subset,
     TooFewRows,
     TunedCascade,
     VariantScore,
 )
-from ensemblectl.checking.tuning.configurations import Configuration, Option
+from ensemblectl.checking.tuning.configurations import Configuration, MemberOption
 from ensemblectl.checking.tuning.precision import count_rows_needed
 
 _BOX_WORK = 100
@@ -52,7 +52,7 @@ _AGREEMENTS = (0.999, 0.995, 0.99, 0.98, 0.95)
 """The target agreements for which the report lists a cascade."""
 
 
-def evaluate(request: EvaluationRequest, cache: Path = DEFAULT_CACHE) -> Analysis:
+def evaluate(request: EvaluationRequest, cache: Path = DEFAULT_CACHE) -> OutputAnalysis:
     """Evaluate members, the ensemble, and the ensemble without each of them."""
     try:
         with np.load(request.arrays, allow_pickle=False) as file:
@@ -74,7 +74,7 @@ def evaluate(request: EvaluationRequest, cache: Path = DEFAULT_CACHE) -> Analysi
 
 def _evaluate_finite_rows(
     request: EvaluationRequest, arrays: Mapping[str, Array], results: PostprocessedResults | None
-) -> Analysis:
+) -> OutputAnalysis:
     usable = find_finite_rows([arrays["answers"], *arrays["members"], *arrays.get("memberVariances", ())])
     if "baseline" in arrays:
         usable &= find_finite_rows([arrays["baseline"]])
@@ -134,10 +134,10 @@ class _Evaluation:
         if math.isnan(self._metric.reduce(self._statistics)):
             raise DataError(f"--labels: {self._metric.name} is undefined, because all labels are of one class or empty")
 
-    def report(self) -> Analysis:
+    def report(self) -> OutputAnalysis:
         """Return the report."""
         obstacle = self._subsets_skipped or self._explain_fixed_members()
-        found: Analysis = {
+        found: OutputAnalysis = {
             "rows": len(self._predictions),
             "labelled": self._truth is not None,
             "measure": self._metric.name,
@@ -170,7 +170,7 @@ class _Evaluation:
         served = task.arrange(self._baseline)
         return compare_with_baseline(self._task, self._predictions, task, served, self._metric)
 
-    def _add_cascades(self, report: Analysis) -> None:
+    def _add_cascades(self, report: OutputAnalysis) -> None:
         if not self._can_cascade():
             return
         report["cascade"] = self._cascade()
@@ -192,11 +192,11 @@ class _Evaluation:
         return [spec for spec in self._dependents if spec.kind is OutputKind.LABEL and spec.rule is None]
 
     @cached_property
-    def _options(self) -> list[Option]:
+    def _options(self) -> list[MemberOption]:
         # Labels follow from the combined scores, so the members' own are not read.
         labels = [np.zeros((len(self._predictions), *spec.shape), spec.numpy) for spec in self._labels]
         return [
-            Option(member.seconds, [values, *labels], member.batch_seconds, member.batch_size)
+            MemberOption(member.seconds, [values, *labels], member.batch_seconds, member.batch_size)
             for member, values in zip(self._requested_members, self._members.values, strict=True)
         ]
 
@@ -380,7 +380,7 @@ class _PostprocessedEvaluation(_Evaluation):
         self._rule = self._rule.model_copy(update={"rule": results.combination.rule})
         self._work += results.work
 
-    def _add_cascades(self, report: Analysis) -> None:
+    def _add_cascades(self, report: OutputAnalysis) -> None:
         """Fit only a requested cascade, because each candidate calls the function for every item."""
         if self._targets is None or len(self._names) == 1:
             return
@@ -390,9 +390,11 @@ class _PostprocessedEvaluation(_Evaluation):
             report["cascadeSkipped"] = str(error)
 
     @cached_property
-    def _options(self) -> list[Option]:
+    def _options(self) -> list[MemberOption]:
         return [
-            Option(member.seconds, self._results.get_member_outputs(index), member.batch_seconds, member.batch_size)
+            MemberOption(
+                member.seconds, self._results.get_member_outputs(index), member.batch_seconds, member.batch_size
+            )
             for index, member in enumerate(self._requested_members)
         ]
 

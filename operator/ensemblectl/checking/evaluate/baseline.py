@@ -50,12 +50,12 @@ def read_baseline(
         EnsembleError: The outputs are not comparable, the log is unreadable, or it lacks an input.
     """
     import_pyarrow()
-    from ensemblectl.data import logged_inputs, prediction_log
+    from ensemblectl.data import prediction_log
 
     baseline_spec = with_item_outputs(baseline.spec)
     _check_comparable(with_item_outputs(ensemble.spec), output, baseline_spec)
     specs = baseline.spec.request_signature.inputs
-    columns = logged_inputs.list_input_columns(specs)
+    columns = prediction_log.list_input_columns(specs)
     # Training again may have overwritten the baseline's files, so only a pinned digest identifies them.
     digests = {member.name: member.model.sha256 for member in baseline.spec.members if not member.shadow}
     if labels is None:
@@ -63,14 +63,14 @@ def read_baseline(
     else:
         logged = prediction_log.join_log(baseline, log, labels, text_format, output, digests, columns)
 
-    has_inputs = logged_inputs.find_rows_with_inputs(logged.inputs, specs)
+    has_inputs = prediction_log.find_rows_with_inputs(logged.inputs, specs)
     skipped = int((~has_inputs).sum())
     if not has_inputs.any():
         raise DataError(f"--baseline: no usable row of {log} has its inputs; of large files, it has only digests")
     if skipped:
         note(f"logged rows without their inputs, which are skipped: {skipped:,}")
     server = describe_model(ensemble.metadata.name, ensemble.spec)
-    arrays = logged_inputs.convert_logged_inputs(logged.inputs.filter(has_inputs), specs, server)
+    arrays = prediction_log.convert_logged_inputs(logged.inputs.filter(has_inputs), specs, server)
 
     targets = None if labels is None else np.asarray(logged.held_out.labels)[has_inputs]
     outputs = {name: values[has_inputs] for name, values in logged.outputs.items() if "@" not in name}

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 
 from ensemble_runtime.models.evaluation.breakdown import Breakdown
-from ensemblectl.checking.evaluate.report import ClassReport, WorstRow
+from ensemblectl.checking.evaluate.report import ClassReport, WorstRowEntry
 
 
 def describe_classes(breakdown: Breakdown, names: Sequence[str]) -> list[ClassReport]:
@@ -22,7 +22,7 @@ def describe_classes(breakdown: Breakdown, names: Sequence[str]) -> list[ClassRe
     return classes
 
 
-def describe_worst_rows(breakdown: Breakdown, names: Sequence[str]) -> list[WorstRow]:
+def describe_worst_rows(breakdown: Breakdown, names: Sequence[str]) -> list[WorstRowEntry]:
     """Return the rows with the worst predictions."""
 
     def name_all(values: Sequence[float]) -> list[str] | list[float]:
@@ -30,7 +30,7 @@ def describe_worst_rows(breakdown: Breakdown, names: Sequence[str]) -> list[Wors
         return list(values) if is_regression else [_name_class(value, names) for value in values]
 
     return [
-        WorstRow(
+        WorstRowEntry(
             row=worst.row,
             label=name_all(worst.label),
             prediction=name_all(worst.prediction),

@@ -1,4 +1,7 @@
-"""Renders the parts of an evaluation that show where the ensemble is wrong: its classes and its worst files."""
+"""Presents the parts of an evaluation that show where the ensemble is wrong: its classes and its worst files.
+
+The runtime knows only the positions of the worst rows. They become the names of files here, with thumbnails of photos.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,17 @@ from base64 import b64encode
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
+from io import BytesIO
+from pathlib import Path
 
 from rich.console import RenderableType
 
+from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.formatting import format_number
+from ensemble_runtime.util.images.image_files import open_image
 from ensemblectl.checking.evaluate.report import ClassReport, EvaluationReport, WorstFile
+from ensemblectl.data.images import ImageFolder
+from ensemblectl.data.readers.formats import import_pillow
 from ensemblectl.util.messages import format_names
 from ensemblectl.util.reports.html import table
 from ensemblectl.util.reports.terminal import titled_table
@@ -44,6 +53,8 @@ td{white-space:nowrap}.name{display:block;width:max-content;max-width:min(18rem,
 figure{margin:0;min-width:0}figcaption{font-size:.9rem;overflow-wrap:anywhere}figcaption>*{display:block}
 figure img{display:block;width:100%;aspect-ratio:1;object-fit:contain;background:var(--pale);margin-bottom:.3rem}
 """
+_THUMBNAIL_SIZE = (192, 192)
+_JPEG_QUALITY = 80
 
 
 def render_breakdown(report: EvaluationReport) -> Iterator[RenderableType]:
@@ -145,3 +156,46 @@ def _format_name(name: str, length: int = _MAX_NAME_LENGTH) -> str:
 def _make_printable(text: str) -> str:
     """Escape control characters, which a terminal would obey, and the bytes of a file name that is not UTF-8."""
     return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
+
+
+def name_worst_files(report: EvaluationReport, files: ImageFolder | None) -> None:
+    """Replace the runtime's `worstRows` by `worstFiles`, if the rows are files.
+
+    The numbers of the rows would mislead, because they do not count the rows without a label.
+    """
+    worst_rows = report.pop("worstRows", None)
+    if worst_rows is None or files is None:
+        return
+    names = files.names
+    entries = []
+    for worst in worst_rows:
+        file = names[worst["row"]]
+        entries.append(
+            WorstFile(file=file, label=worst["label"], prediction=worst["prediction"], metrics=worst["metrics"])
+        )
+    report["worstFiles"] = entries
+
+
+def make_thumbnails(report: EvaluationReport, files: ImageFolder | None) -> dict[str, bytes]:
+    """Return a small JPEG of each of the report's worst files that is a photo, by file name."""
+    if files is None:
+        return {}
+    thumbnails = {}
+    for entry in report.get("worstFiles", ()):
+        try:
+            thumbnails[entry["file"]] = _make_thumbnail(files.folder / entry["file"])
+        except DataError:  # transforms may take other files, which the report lists by name only
+            continue
+    return thumbnails
+
+
+def _make_thumbnail(file: Path) -> bytes:
+    import_pillow()
+    with open_image(file, str(file)) as photo:
+        image, _ = photo.decode_reduced(_THUMBNAIL_SIZE)
+        thumbnail = image.convert("RGB")
+    thumbnail.thumbnail(_THUMBNAIL_SIZE)
+    thumbnail.info.clear()  # reports are passed on, and Pillow would copy a comment into the JPEG
+    content = BytesIO()
+    thumbnail.save(content, "JPEG", quality=_JPEG_QUALITY)
+    return content.getvalue()

@@ -12,8 +12,8 @@ from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.models.evaluation.agreement import OutputAgreement, Outputs, find_finite_rows
 from ensemble_runtime.models.evaluation.metrics import Array
-from ensemblectl.checking.tuning.configurations import Configuration, Option, Simulator
-from ensemblectl.checking.tuning.held_out_test import HeldOutTest, Labels, Outcome, choose_step, judge_steps
+from ensemblectl.checking.tuning.configurations import Configuration, MemberOption, Simulator
+from ensemblectl.checking.tuning.held_out_test import HeldOutComparison, HeldOutTest, Labels, choose_step, judge_steps
 from ensemblectl.checking.tuning.item_results import ItemCombiner
 from ensemblectl.checking.tuning.joint_search import SearchProblem, order_configurations
 from ensemblectl.checking.tuning.precision import split_rows
@@ -30,7 +30,9 @@ class NoCascadeError(DataError):
 class CascadeFitter:
     """Orders the cascades of an ensemble once, and chooses among them for any target agreement."""
 
-    def __init__(self, config: RuntimeConfig, members: Sequence[Option], truth: Array | None, lowest: float) -> None:
+    def __init__(
+        self, config: RuntimeConfig, members: Sequence[MemberOption], truth: Array | None, lowest: float
+    ) -> None:
         """Search the cascades.
 
         Args:
@@ -80,7 +82,7 @@ class CascadeFitter:
     def _count_rows(self) -> int:
         return len(self._members[0].outputs[0])
 
-    def _select_references(self, rows: Array) -> list[Option]:
+    def _select_references(self, rows: Array) -> list[MemberOption]:
         return [member.select_rows(rows) for member in self._members]
 
     def _describe_outputs(
@@ -93,7 +95,7 @@ class CascadeFitter:
         chosen = choose_step(judge_steps(map(self._get_outcome, steps), target, keeps_accuracy=keeps_accuracy))
         return None if chosen is None else steps[chosen]
 
-    def _measure_outcome(self, cascade: Configuration) -> Outcome:
+    def _measure_outcome(self, cascade: Configuration) -> HeldOutComparison:
         return self._test.measure(cascade, self.simulate(cascade, self._test_rows)[0])
 
 
@@ -111,7 +113,12 @@ class ItemCascadeFitter(CascadeFitter):
     """Orders cascades by the rule's output, but splits whole items, and tests the results of `postprocess`."""
 
     def __init__(
-        self, config: RuntimeConfig, members: Sequence[Option], truth: Array | None, lowest: float, items: ScoredItems
+        self,
+        config: RuntimeConfig,
+        members: Sequence[MemberOption],
+        truth: Array | None,
+        lowest: float,
+        items: ScoredItems,
     ) -> None:
         """`members` have the outputs of all rows, and `truth` has a label for each of the items."""
         self._items = items
@@ -141,7 +148,7 @@ class ItemCascadeFitter(CascadeFitter):
     def _count_rows(self) -> int:
         return len(self._items.positions)
 
-    def _select_references(self, rows: Array) -> list[Option]:
+    def _select_references(self, rows: Array) -> list[MemberOption]:
         rows = self._items.combiner.list_rows(self._items.positions[rows])
         # The function may turn NaN into a valid result.
         is_finite = find_finite_rows([member.outputs[0][rows] for member in self._members])

@@ -9,7 +9,7 @@ from pydantic import Field
 from ensemble_runtime.commands.base import CACHE, Command
 from ensemble_runtime.commands.messages.split import SplitRequest
 from ensemble_runtime.config import Combination, Schema, TensorSpec
-from ensemblectl.checking.evaluate.report import Analysis
+from ensemblectl.checking.evaluate.report import OutputAnalysis
 
 MEMBER_ROWS = "member-rows.npz"
 """The outputs for all rows as ``OUTPUT@MEMBER``, and in `items` the item of each row."""
@@ -57,6 +57,6 @@ EVALUATE = Command(
     "evaluate members individually and combined",
     "ensemblectl.checking.evaluate.analysis:evaluate",
     EvaluationRequest,
-    Analysis,
+    OutputAnalysis,
     (CACHE,),
 )

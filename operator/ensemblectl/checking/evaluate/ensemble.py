@@ -30,6 +30,7 @@ from ensemblectl.checking.evaluate.baseline import (
     dump_baseline_dependents,
     read_baseline,
 )
+from ensemblectl.checking.evaluate.breakdown_rendering import name_worst_files
 from ensemblectl.checking.evaluate.commands import EVALUATE, EvaluationRequest
 from ensemblectl.checking.evaluate.items import explain_missing_subsets, predict_items
 from ensemblectl.checking.evaluate.manifest_updates import write_cascade, write_weights
@@ -45,7 +46,6 @@ from ensemblectl.checking.evaluate.rendering import (
 )
 from ensemblectl.checking.evaluate.report import Disagreement, EvaluationReport
 from ensemblectl.checking.evaluate.result_kinds import infer_result_kind
-from ensemblectl.checking.evaluate.worst_files import name_worst_files
 from ensemblectl.checking.tuning.client import drop_cascade
 from ensemblectl.checking.tuning.search_scope import explain_invalid_cascade
 from ensemblectl.checking.tuning.stored_outputs import recall_outputs

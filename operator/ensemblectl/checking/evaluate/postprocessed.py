@@ -15,7 +15,7 @@ from ensemble_runtime.models.combine.outputs import combine_outputs
 from ensemble_runtime.models.evaluation.metrics import Array
 from ensemblectl.checking.evaluate.cascade_fitting import ItemCascadeFitter, ScoredItems
 from ensemblectl.checking.evaluate.commands import MEMBER_ROWS
-from ensemblectl.checking.tuning.configurations import Option
+from ensemblectl.checking.tuning.configurations import MemberOption
 from ensemblectl.checking.tuning.item_results import ItemCombiner
 
 _BATCH_WORK = 10**7
@@ -67,7 +67,7 @@ class PostprocessedResults:
         return [array[member] for array in self._values]
 
     def search_cascades(
-        self, members: Sequence[Option], result: TensorSpec, truth: Array | None, lowest: float
+        self, members: Sequence[MemberOption], result: TensorSpec, truth: Array | None, lowest: float
     ) -> ItemCascadeFitter:
         """Return a fitter whose first output is the evaluated `result`; see `CascadeFitter`."""
         request = self._request

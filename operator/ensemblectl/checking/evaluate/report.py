@@ -126,7 +126,7 @@ class Mistake(TypedDict):
     metrics: dict[str, float]
 
 
-class WorstRow(Mistake):
+class WorstRowEntry(Mistake):
     """A mistake by its position."""
 
     row: int
@@ -138,7 +138,7 @@ class WorstFile(Mistake):
     file: str
 
 
-class Analysis(TypedDict):
+class OutputAnalysis(TypedDict):
     """The result of `ensemble-runtime evaluate`."""
 
     rows: int
@@ -149,7 +149,7 @@ class Analysis(TypedDict):
     members: list[MemberScores]
     disagreement: Disagreement
     classes: NotRequired[list[ClassReport]]
-    worstRows: NotRequired[list[WorstRow]]
+    worstRows: NotRequired[list[WorstRowEntry]]
     subsetsSkipped: NotRequired[str]
     frontier: NotRequired[list[Subset]]
     cascade: NotRequired[ExactCascade]
@@ -166,7 +166,7 @@ class Analysis(TypedDict):
     """The logged rows, and the count of each finding."""
 
 
-class EvaluationReport(Analysis):
+class EvaluationReport(OutputAnalysis):
     """The result of `ensemblectl evaluate`, in which `worstFiles` replaces `worstRows`."""
 
     output: str

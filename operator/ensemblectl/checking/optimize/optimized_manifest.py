@@ -12,7 +12,7 @@ from ensemble_operator.api.manifest import update_spec
 from ensemble_runtime.config import Cascade, Member, Precision
 from ensemble_runtime.errors import DataError
 from ensemblectl.checking.optimize.report import OptimizationReport
-from ensemblectl.checking.verify.saved import read_current_results, verify_saved
+from ensemblectl.checking.verify.stored.saved import read_current_results, verify_saved
 from ensemblectl.util.manifests.editor import remove_cascade, remove_member, set_cascade, set_precisions
 from ensemblectl.util.manifests.files import edit_manifest, read_manifest
 from ensemblectl.util.messages import format_names, note

@@ -24,15 +24,22 @@ from ensemblectl.checking.optimize.commands import OptimizationRequest
 from ensemblectl.checking.optimize.report import (
     CandidateReport,
     Cost,
+    HeldOutDecision,
     MemberReport,
     OptimizationReport,
     SearchTerms,
     VariantReport,
-    Verdict,
 )
 from ensemblectl.checking.tuning.commands import SearchScope
-from ensemblectl.checking.tuning.configurations import Configuration, Option, Simulator
-from ensemblectl.checking.tuning.held_out_test import PASSED, HeldOutTest, Labels, Outcome, choose_step, judge_steps
+from ensemblectl.checking.tuning.configurations import Configuration, MemberOption, Simulator
+from ensemblectl.checking.tuning.held_out_test import (
+    PASSED,
+    HeldOutComparison,
+    HeldOutTest,
+    Labels,
+    choose_step,
+    judge_steps,
+)
 from ensemblectl.checking.tuning.item_results import ItemCombiner
 from ensemblectl.checking.tuning.joint_search import SearchProblem, order_configurations
 from ensemblectl.checking.tuning.precision import count_test_rows_needed, order_choices, split_rows
@@ -161,7 +168,7 @@ class _Optimization:
         is_finite = find_finite_rows(expected)
         if not is_finite.any():
             raise DataError("data: the result of every search row is NaN; fill in the missing values")
-        options = {variant: Option(variant.seconds, variant.get_outputs(rows[is_finite])) for variant in variants}
+        options = {variant: MemberOption(variant.seconds, variant.get_outputs(rows[is_finite])) for variant in variants}
         return SearchProblem(
             config=self._config,
             simulator=self._simulator,
@@ -193,7 +200,7 @@ class _Optimization:
         limit = self._request.max_rows or max(affordable, min_multiple * needed)
         self._rows["test"] = self._rows["test"][: limit if steps else 0]
 
-    def _test(self, steps: Sequence[Configuration], *, measures_all: bool) -> list[Verdict]:
+    def _test(self, steps: Sequence[Configuration], *, measures_all: bool) -> list[HeldOutDecision]:
         """Test the steps in order, until the test ends. With `measures_all`, the others are measured too."""
         if not steps:
             return []
@@ -210,19 +217,19 @@ class _Optimization:
             )
 
         @functools.cache
-        def measure_step(index: int) -> Outcome | None:
+        def measure_step(index: int) -> HeldOutComparison | None:
             return self._test_step(test, steps[index], f"testing candidate {index + 1} of {len(steps)}")
 
         verdicts = judge_steps(map(measure_step, range(len(steps))), self._request.agreement)
-        results: list[Verdict] = []
+        results: list[HeldOutDecision] = []
         for index in range(len(steps)):
             is_tested = index < len(verdicts)
-            result = Verdict(verdict=verdicts[index] if is_tested else "untested")
+            result = HeldOutDecision(verdict=verdicts[index] if is_tested else "untested")
             outcome = measure_step(index) if is_tested or measures_all else None
             results.append(result if outcome is None else {**result, **outcome.describe()})
         return results
 
-    def _test_step(self, test: HeldOutTest, step: Configuration, activity: str) -> Outcome | None:
+    def _test_step(self, test: HeldOutTest, step: Configuration, activity: str) -> HeldOutComparison | None:
         variants = self._list_variants(step)
         has_failed = any(variant.skipped for variant in variants)
         if has_failed or self._runner.measure(variants, self._list_member_rows(self._rows["test"]), activity):
@@ -265,7 +272,7 @@ class _Optimization:
     def _combine_references(self, rows: Array) -> tuple[Outputs, Array]:
         return self._combine(None, rows)
 
-    def _report(self, steps: Sequence[Configuration], tests: Sequence[Verdict]) -> OptimizationReport:
+    def _report(self, steps: Sequence[Configuration], tests: Sequence[HeldOutDecision]) -> OptimizationReport:
         _, loads = self._combine_references(self._rows["test" if steps else "search"])
         full = _describe_cost(self._references, loads)
         candidates = [self._describe_step(step, test, full) for step, test in zip(steps, tests, strict=True)]
@@ -302,7 +309,7 @@ class _Optimization:
             "unknownCategories": {name: counts for name, counts in unknown.items() if counts},
         }
 
-    def _describe_step(self, step: Configuration, test: Verdict, full: Cost) -> CandidateReport:
+    def _describe_step(self, step: Configuration, test: HeldOutDecision, full: Cost) -> CandidateReport:
         variants = self._list_variants(step)
         _, loads = self._combine(step, self._rows["test" if "agreement" in test else "search"])
         cost = _describe_cost(variants, loads)

@@ -24,13 +24,13 @@ class Cost(TypedDict):
     cascade: NotRequired[CascadeSettings]
 
 
-class Verdict(HeldOutResult):
+class HeldOutDecision(HeldOutResult):
     """The decision of the test on a configuration."""
 
     verdict: str
 
 
-class CandidateReport(Cost, Verdict):
+class CandidateReport(Cost, HeldOutDecision):
     """A configuration that the search has found."""
 
     precisions: dict[str, str]

@@ -20,7 +20,7 @@ from ensemblectl.checking.optimize.commands import OPTIMIZE, OptimizationRequest
 from ensemblectl.checking.optimize.optimized_manifest import check_saved_results, write_optimization
 from ensemblectl.checking.optimize.report import OptimizationReport
 from ensemblectl.checking.tuning.client import MAX_ROW_BYTES, build_config, drop_cascade, prepare_request, run_command
-from ensemblectl.checking.tuning.search_scope import Scope, find_scope
+from ensemblectl.checking.tuning.search_scope import SearchedParts, find_scope
 from ensemblectl.checking.tuning.stored_outputs import mark_optimized
 from ensemblectl.data.annotations import BoxLabels
 from ensemblectl.data.inputs import DataOptions
@@ -110,7 +110,7 @@ def _compares_items(spec: EnsembleSpec) -> bool:
     return has_postprocess(spec) or not rule_traits(spec.combination.rule).combines
 
 
-def _read_ensemble(file: Path, options: OptimizeOptions) -> tuple[InferenceEnsemble, Scope | None]:
+def _read_ensemble(file: Path, options: OptimizeOptions) -> tuple[InferenceEnsemble, SearchedParts | None]:
     ensemble = read_manifest(file, to_evaluate=True).ensemble
     spec = ensemble.spec
     if conflict := features.explain_exclusion(spec, features.OPTIMIZE):

@@ -19,7 +19,7 @@ from ensemble_runtime.models.combine.class_scores import ClassScores
 from ensemble_runtime.models.combine.early_exit import StagedSum
 from ensemble_runtime.models.evaluation.agreement import Outputs
 from ensemble_runtime.models.evaluation.metrics import Array
-from ensemblectl.checking.tuning.configurations import Configuration, Option, Selection, find_frontier
+from ensemblectl.checking.tuning.configurations import Configuration, MemberOption, Selection, find_frontier
 
 Estimate = tuple[float, float, Configuration]
 """The seconds per row and the error of a configuration."""
@@ -66,7 +66,7 @@ class CascadeTuner:
     def __init__(
         self,
         config: RuntimeConfig,
-        options: Sequence[Sequence[Option]],
+        options: Sequence[Sequence[MemberOption]],
         references: Sequence[Outputs],
         certainty: Certainty,
     ) -> None:
@@ -202,7 +202,7 @@ class CascadeTuner:
 
 
 def choose_tuner(
-    config: RuntimeConfig, options: Sequence[Sequence[Option]], references: Sequence[Option]
+    config: RuntimeConfig, options: Sequence[Sequence[MemberOption]], references: Sequence[MemberOption]
 ) -> CascadeTuner:
     """Return the tuner for the confidence measure that makes the cheapest cascades."""
     outputs = [reference.outputs for reference in references]

@@ -17,7 +17,7 @@ Selection = tuple[int | None, ...]
 
 
 @dataclass(frozen=True)
-class Option:
+class MemberOption:
     """A variant of a member, with its cost and its outputs."""
 
     seconds: float
@@ -27,7 +27,7 @@ class Option:
     """The time of a batch of one row, or 0 if it is unknown."""
     batch_size: int = 1
 
-    def select_rows(self, rows: Array | slice) -> Option:
+    def select_rows(self, rows: Array | slice) -> MemberOption:
         """Return this variant with only some of its rows."""
         return replace(self, outputs=[values[rows] for values in self.outputs])
 

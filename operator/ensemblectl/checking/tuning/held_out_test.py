@@ -42,7 +42,7 @@ class Labels:
 
 
 @dataclass(frozen=True)
-class Outcome:
+class HeldOutComparison:
     """One configuration's results for the test rows, compared with those of FP32."""
 
     rows: int
@@ -64,7 +64,9 @@ class Outcome:
         return result
 
 
-def judge_steps(outcomes: Iterable[Outcome | None], target: float, *, keeps_accuracy: bool = True) -> list[str]:
+def judge_steps(
+    outcomes: Iterable[HeldOutComparison | None], target: float, *, keeps_accuracy: bool = True
+) -> list[str]:
     """Return the verdict on each step, until the test ends. An outcome is None if the step could not be run."""
     agreeing = []
     ending = []
@@ -80,7 +82,7 @@ def judge_steps(outcomes: Iterable[Outcome | None], target: float, *, keeps_accu
     return verdicts + ending
 
 
-def _judge_accuracy(outcomes: Sequence[Outcome]) -> list[str]:
+def _judge_accuracy(outcomes: Sequence[HeldOutComparison]) -> list[str]:
     verdicts = ["worse" if outcome.is_worse else PASSED for outcome in outcomes]
     last = choose_step(verdicts)
     if last is None or verdicts[-1] == PASSED:
@@ -127,16 +129,16 @@ class HeldOutTest:
                 f"{needed:,} are needed; fill in the missing values"
             )
 
-    def measure(self, step: Configuration, served: Outputs) -> Outcome:
+    def measure(self, step: Configuration, served: Outputs) -> HeldOutComparison:
         """Compare the results of one configuration."""
         actual = [values[self._usable] for values in served]
         disagreeing = int((~self._agreement.find_agreeing_rows(self._expected, actual)).sum())
         if self._labels is None:
-            return Outcome(self._rows, disagreeing)
+            return HeldOutComparison(self._rows, disagreeing)
         truth = self._labels.truth[self._usable]
         metric, old = measure_labels(self._config, self._labels.output, truth, self._expected)
         _, new = measure_labels(self._config, self._labels.output, truth, actual)
         scores: MetricScores = {"name": metric.name, "fp32": metric.reduce(old), "optimized": metric.reduce(new)}
         limit = _CASCADE_STANDARD_ERRORS if step.stages else STANDARD_ERRORS
         is_worse = metric.loss(new) > metric.loss(old) and not metric.is_within_chance(new, old, limit)
-        return Outcome(self._rows, disagreeing, scores, is_worse, is_cascade=bool(step.stages))
+        return HeldOutComparison(self._rows, disagreeing, scores, is_worse, is_cascade=bool(step.stages))

@@ -18,7 +18,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.models.evaluation.agreement import OutputAgreement, Outputs
 from ensemblectl.checking.tuning.cascade_tuning import CascadeTuner, Estimate, choose_tuner
-from ensemblectl.checking.tuning.configurations import Configuration, Option, Selection, Simulator, find_frontier
+from ensemblectl.checking.tuning.configurations import Configuration, MemberOption, Selection, Simulator, find_frontier
 from ensemblectl.checking.tuning.precision import MAX_STEP_RATIO, MAX_TIME_RATIO, order_choices
 
 _MAX_SELECTIONS = 256
@@ -41,9 +41,9 @@ class SearchProblem:
     agreement: OutputAgreement
     expected: Outputs
     """The finite results of the full ensemble in FP32."""
-    references: Sequence[Option]
+    references: Sequence[MemberOption]
     """Each member in FP32."""
-    options: Sequence[Sequence[Option]]
+    options: Sequence[Sequence[MemberOption]]
     """The variants that each member may have. The first is the one that it keeps if nothing is cheaper."""
     min_members: int
     tunes_cascade: bool

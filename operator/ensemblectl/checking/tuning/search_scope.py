@@ -15,7 +15,7 @@ from ensemblectl.util.choices import SearchPart
 
 
 @dataclass(frozen=True)
-class Scope:
+class SearchedParts:
     """The parts of a manifest that a joint search changes."""
 
     searched: tuple[SearchPart, ...]
@@ -32,7 +32,7 @@ class Scope:
         }
 
 
-def find_scope(spec: EnsembleSpec, requested: Collection[SearchPart]) -> Scope:
+def find_scope(spec: EnsembleSpec, requested: Collection[SearchPart]) -> SearchedParts:
     """Return the requested parts that apply to the ensemble."""
     count = sum(not member.shadow for member in spec.members)
     min_members = 1 if spec.serving.quorum is None else spec.serving.quorum.min_members
@@ -48,7 +48,7 @@ def find_scope(spec: EnsembleSpec, requested: Collection[SearchPart]) -> Scope:
 
     searched = tuple(part for part in SearchPart if part in requested and not obstacles[part])
     skipped = {part.value: reason for part, reason in obstacles.items() if part in requested and reason}
-    return Scope(searched, skipped, min_members if SearchPart.MEMBERS in searched else count)
+    return SearchedParts(searched, skipped, min_members if SearchPart.MEMBERS in searched else count)
 
 
 def _explain_fixed_cascade(spec: EnsembleSpec) -> str:

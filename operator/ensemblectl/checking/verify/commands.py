@@ -16,7 +16,7 @@ from ensemble_runtime.config.member import Member, TensorSpec
 from ensemble_runtime.config.transforms.spec import TransformSpec
 
 
-class DataFile(Schema):
+class RowsFile(Schema):
     """The user's rows, and the options that the user gave for reading them."""
 
     path: Path
@@ -43,7 +43,7 @@ class LibraryCheckRequest(Schema):
     inputs: tuple[TensorSpec, ...]
     outputs: tuple[TensorSpec, ...]
     combination: Combination
-    data: DataFile
+    data: RowsFile
     served: Path = Field(description="An .npz file with the served outputs of the members, as OUTPUT@MEMBER.")
     tolerances: dict[str, Tolerance] = Field(description="The tolerance of each member.")
     unserved_rows: tuple[int, ...] = Field((), description="The rows that the server rejects. Each library tries them.")
@@ -52,7 +52,7 @@ class LibraryCheckRequest(Schema):
     )
 
 
-class Outcome(StrEnum):
+class CheckStatus(StrEnum):
     """The outcome of a check. The values are those of `result` in the JSON report."""
 
     VERIFIED = "match"
@@ -98,11 +98,11 @@ class MemberCheck(Schema):
     deliberate_differences: tuple[DeliberateDifference, ...] = Field((), description="`comparisons` excludes these.")
 
     @property
-    def outcome(self) -> Outcome:
+    def outcome(self) -> CheckStatus:
         """Whether the member is verified, differs, or is unverified."""
         if self.is_mismatch:
-            return Outcome.DIFFERS
-        return Outcome.VERIFIED if self.comparisons and self.reason is None else Outcome.UNVERIFIED
+            return CheckStatus.DIFFERS
+        return CheckStatus.VERIFIED if self.comparisons and self.reason is None else CheckStatus.UNVERIFIED
 
     @property
     def is_mismatch(self) -> bool:

@@ -17,7 +17,7 @@ from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.util.npz import write_npz
-from ensemblectl.checking.verify.commands import VERIFY, DataFile, LibraryCheckRequest, MemberCheck, PhotoFiles
+from ensemblectl.checking.verify.commands import VERIFY, LibraryCheckRequest, MemberCheck, PhotoFiles, RowsFile
 from ensemblectl.checking.verify.rows import Arrays, RowSource, SelectedRows, run_on_accepted_rows, select_rows
 from ensemblectl.clients.gateway.inference import predict
 from ensemblectl.clients.gateway.server import ServedModel
@@ -154,9 +154,9 @@ def check_members(
         return _run_libraries(request, members)
 
 
-def describe_data_file(source: RowSource, rows: SelectedRows) -> DataFile:
+def describe_data_file(source: RowSource, rows: SelectedRows) -> RowsFile:
     """Return what a library needs to read the same rows by itself."""
-    return DataFile(
+    return RowsFile(
         path=source.path.absolute(),
         row_count=rows.total,
         rows=rows.indices.tolist(),

@@ -9,8 +9,8 @@ from ensemble_runtime.errors import VerificationError
 from ensemblectl.checking.verify.commands import MemberCheck
 from ensemblectl.checking.verify.members import list_device_types, remove_transforms, start_server
 from ensemblectl.checking.verify.report import VerificationReport
-from ensemblectl.checking.verify.saved import SavedResults
-from ensemblectl.checking.verify.steps import compare_members, list_member_mismatches
+from ensemblectl.checking.verify.stored.saved import SavedResults
+from ensemblectl.checking.verify.stored.steps import compare_members, list_member_mismatches
 from ensemblectl.checking.verify.transforms import TRANSFORMS
 from ensemblectl.errors import RuntimeEndedError
 

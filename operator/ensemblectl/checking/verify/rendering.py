@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from rich.console import Group, RenderableType
 
 from ensemble_runtime.checks.comparison import Comparison
-from ensemblectl.checking.verify.commands import MemberCheck, Outcome
+from ensemblectl.checking.verify.commands import CheckStatus, MemberCheck
 from ensemblectl.checking.verify.report import (
     VerificationReport,
     describe_flips,
@@ -20,7 +20,7 @@ from ensemblectl.util.messages import format_names, group_messages
 from ensemblectl.util.reports.terminal import titled_table
 
 _COLUMNS = ("member", "reference", "result", "largest difference", "rows that differ", "changed class")
-_RESULTS = {Outcome.VERIFIED: "match", Outcome.DIFFERS: "MISMATCH", Outcome.UNVERIFIED: "unverified"}
+_RESULTS = {CheckStatus.VERIFIED: "match", CheckStatus.DIFFERS: "MISMATCH", CheckStatus.UNVERIFIED: "unverified"}
 _REMEDIES = "pass your own predictions to `verify --expected`, or use `ensemblectl.save`"
 
 
@@ -59,9 +59,9 @@ def describe_result(report: VerificationReport) -> list[str]:
     counts = report.count_members()
     parts = [f"{report.count_rows():,} of {report.total_rows:,} rows compared"]
     # Members without a reference are no loss if the user's results cover them.
-    if counts and (counts[Outcome.VERIFIED] or not report.is_ensemble_verified):
+    if counts and (counts[CheckStatus.VERIFIED] or not report.is_ensemble_verified):
         library = report.transforms[0].library if report.covered_members else None
-        parts.append(f"{counts[Outcome.VERIFIED]} of {counts.total()} members match {library or ''}".rstrip())
+        parts.append(f"{counts[CheckStatus.VERIFIED]} of {counts.total()} members match {library or ''}".rstrip())
     compared = [check for check in report.list_checks() if check.comparisons]
     if compared:
         parts.append(f"largest difference {max(map(find_largest_difference, compared)):.2g}")
@@ -70,7 +70,7 @@ def describe_result(report: VerificationReport) -> list[str]:
 
 def _describe_verdict(report: VerificationReport) -> str:
     counts = report.count_members()
-    do_members_match = bool(counts) and counts[Outcome.VERIFIED] == counts.total()
+    do_members_match = bool(counts) and counts[CheckStatus.VERIFIED] == counts.total()
     if report.records is not None and report.records.is_mismatch:
         return "the ensemble returns other results for JSON records than for the rows of --data"
     if any(not step.reads_clock for step in report.steps):
@@ -89,7 +89,7 @@ def _describe_verdict(report: VerificationReport) -> str:
     if do_members_match:
         members = "the members match their libraries"
     else:
-        members = f"{counts[Outcome.VERIFIED]} of {counts.total()} members match their libraries"
+        members = f"{counts[CheckStatus.VERIFIED]} of {counts.total()} members match their libraries"
     if report.find_uncompared_rows():
         members += " on the rows that these accept"
     return f"{members}, but the code around them was not checked; {_REMEDIES}"

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ensemble_runtime.checks.comparison import Comparison, StepMismatch
-from ensemblectl.checking.verify.commands import DeliberateDifference, MemberCheck, Outcome, UnverifiedReason
+from ensemblectl.checking.verify.commands import CheckStatus, DeliberateDifference, MemberCheck, UnverifiedReason
 from ensemblectl.util.messages import format_names
 
 _REASONS = {
@@ -94,11 +94,11 @@ class VerificationReport:
         )
 
     @property
-    def outcome(self) -> Outcome:
+    def outcome(self) -> CheckStatus:
         """The outcome of the whole ensemble."""
         if self.is_mismatch:
-            return Outcome.DIFFERS
-        return Outcome.UNVERIFIED if self.is_empty or self.describe_gaps(strict=True) else Outcome.VERIFIED
+            return CheckStatus.DIFFERS
+        return CheckStatus.UNVERIFIED if self.is_empty or self.describe_gaps(strict=True) else CheckStatus.VERIFIED
 
     def to_document(self) -> dict[str, Any]:
         """Return the report as plain values."""
@@ -106,7 +106,8 @@ class VerificationReport:
         document: dict[str, Any] = {
             "result": self.outcome.value,
             "isEnsembleVerified": self.is_ensemble_verified,
-            "summary": {outcome.value: counts[outcome] for outcome in Outcome} | {"comparedRows": self.count_rows()},
+            "summary": {outcome.value: counts[outcome] for outcome in CheckStatus}
+            | {"comparedRows": self.count_rows()},
             "rows": self.rows,
             "totalRows": self.total_rows,
             "members": list(map(_dump_check, self.members)),
@@ -176,7 +177,7 @@ class VerificationReport:
     def _find_invalid_rows(self) -> set[int]:
         return {entry.row for check in self.list_checks() for entry in check.rejected_rows}
 
-    def count_members(self) -> Counter[Outcome]:
+    def count_members(self) -> Counter[CheckStatus]:
         """Return the number of members with each outcome."""
         counts = Counter(check.outcome for check in self.members)
         if self.covered_members:
@@ -219,7 +220,7 @@ class VerificationReport:
 
 
 def _dump_check(check: MemberCheck) -> dict[str, Any]:
-    reason = _get_reason(check).value if check.outcome is Outcome.UNVERIFIED else None
+    reason = _get_reason(check).value if check.outcome is CheckStatus.UNVERIFIED else None
     return check.model_dump(mode="json", by_alias=True) | {"result": check.outcome.value, "reason": reason}
 
 
@@ -235,7 +236,7 @@ def describe_unverified(checks: Iterable[MemberCheck]) -> list[str]:
     """Return one line for each reason why some of these members are unverified."""
     members: dict[str, list[str]] = {}
     for check in checks:
-        if check.outcome is Outcome.UNVERIFIED:
+        if check.outcome is CheckStatus.UNVERIFIED:
             members.setdefault(_describe_reason(check), []).append(check.member)
     return [f"unverified: {format_names(names)} ({reason})" for reason, names in members.items()]
 

@@ -16,13 +16,13 @@ from ensemble_runtime.config import Precision
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.config.transforms.spec import has_side_effects
 from ensemble_runtime.errors import DataError, EnsembleError, UnverifiedError, VerificationError
-from ensemblectl.checking.verify.causes import explain_mismatch
 from ensemblectl.checking.verify.commands import MemberCheck
 from ensemblectl.checking.verify.evidence import apply_own_results
-from ensemblectl.checking.verify.expected import MissingResultError, pair_with_expected
-from ensemblectl.checking.verify.expected_files import is_item_file, read_expected, read_item_results
+from ensemblectl.checking.verify.expected.comparison import MissingResultError, explain_mismatch, pair_with_expected
+from ensemblectl.checking.verify.expected.files import is_item_file, read_expected, read_item_results
+from ensemblectl.checking.verify.expected.masks import compare_with_masks, find_mask_output
 from ensemblectl.checking.verify.item_results import compare_item_results, compare_pair, compare_servers
-from ensemblectl.checking.verify.masks import compare_with_masks, find_mask_output
+from ensemblectl.checking.verify.json_records import check_records
 from ensemblectl.checking.verify.members import (
     ServedRows,
     check_members,
@@ -33,16 +33,15 @@ from ensemblectl.checking.verify.members import (
     serve_rows,
     start_server,
 )
-from ensemblectl.checking.verify.photo_alternatives import explain_photo_mismatch
-from ensemblectl.checking.verify.photos import PhotoChecker, covers_transforms, merge_checks
-from ensemblectl.checking.verify.recorded_calls import add_recorded_calls, verify_recorded_calls
-from ensemblectl.checking.verify.records import check_records
-from ensemblectl.checking.verify.reduced_decoding import (
+from ensemblectl.checking.verify.photos.alternatives import explain_photo_mismatch
+from ensemblectl.checking.verify.photos.check import PhotoChecker, covers_transforms, merge_checks
+from ensemblectl.checking.verify.photos.reduced_decoding import (
     check_reduced_decoding,
     compare_decoded_files,
     compare_full_decoding,
     try_reduced_decoding,
 )
+from ensemblectl.checking.verify.recorded_calls import add_recorded_calls, verify_recorded_calls
 from ensemblectl.checking.verify.rendering import describe_result, list_findings
 from ensemblectl.checking.verify.report import VerificationReport
 from ensemblectl.checking.verify.rows import (
@@ -52,8 +51,9 @@ from ensemblectl.checking.verify.rows import (
     run_on_accepted_rows,
     select_rows,
 )
-from ensemblectl.checking.verify.samples import record_samples, remove_members, store_samples
-from ensemblectl.checking.verify.saved import (
+from ensemblectl.checking.verify.served_items import ServedItems, find_reference
+from ensemblectl.checking.verify.stored.samples import record_samples, remove_members, store_samples
+from ensemblectl.checking.verify.stored.saved import (
     CHANGED,
     SavedResults,
     add_saved_comparisons,
@@ -61,7 +61,6 @@ from ensemblectl.checking.verify.saved import (
     request_saved,
     verify_saved,
 )
-from ensemblectl.checking.verify.served_items import ServedItems, find_reference
 from ensemblectl.checking.verify.training import apply_training_versions
 from ensemblectl.checking.verify.transforms import (
     TRANSFORMS,
@@ -107,7 +106,7 @@ class VerifyOptions:
 
 
 @dataclass(frozen=True)
-class Verification:
+class ManifestVerification:
     """The result of verifying a manifest."""
 
     report: VerificationReport
@@ -115,7 +114,7 @@ class Verification:
     """For `store_samples`, if they were requested and every prediction matches."""
 
 
-def verify_manifest(file: Path, options: VerifyOptions) -> Verification:
+def verify_manifest(file: Path, options: VerifyOptions) -> ManifestVerification:
     """Serve a manifest on this machine, and compare its predictions with their references.
 
     Raises:
@@ -133,7 +132,7 @@ def verify_manifest(file: Path, options: VerifyOptions) -> Verification:
     return replace(verification, report=replace(verification.report, guesses=guesses))
 
 
-def verify_saved_manifest(file: Path, saved: SavedResults, tolerance: float | None) -> Verification:
+def verify_saved_manifest(file: Path, saved: SavedResults, tolerance: float | None) -> ManifestVerification:
     """Serve a manifest from `save` on this machine, and compare it with the stored results of plain Python.
 
     Raises:
@@ -143,7 +142,7 @@ def verify_saved_manifest(file: Path, saved: SavedResults, tolerance: float | No
         raise UnverifiedError(f"{CHANGED}; save the ensemble again, or pass --data")
     manifest = read_manifest(file)
     verify = verify_recorded_calls if has_side_effects(manifest.ensemble.spec) else verify_saved
-    return Verification(verify(manifest, saved, tolerance))
+    return ManifestVerification(verify(manifest, saved, tolerance))
 
 
 def update_samples(file: Path, source: RowSource) -> Path:
@@ -162,7 +161,7 @@ def update_samples(file: Path, source: RowSource) -> Path:
     return store_samples(file, verification.samples)
 
 
-def _verify(manifest: Manifest, options: VerifyOptions) -> Verification:
+def _verify(manifest: Manifest, options: VerifyOptions) -> ManifestVerification:
     verify = _verify_items if manifest.ensemble.spec.transforms else _verify_rows
     if has_side_effects(manifest.ensemble.spec):
         verify = _verify_items_once
@@ -173,10 +172,10 @@ def _verify(manifest: Manifest, options: VerifyOptions) -> Verification:
         # The results of the user's own objects are a better reference than any that a server can record.
         samples = replace(samples, requests=saved.samples.requests, provenance=saved.samples.provenance)
         samples = remove_members(samples, samples.provenance.clock.members)
-    return Verification(*apply_training_versions(manifest, apply_own_results(installed.report), samples))
+    return ManifestVerification(*apply_training_versions(manifest, apply_own_results(installed.report), samples))
 
 
-def _verify_rows(manifest: Manifest, options: VerifyOptions, saved: SavedResults | None) -> Verification:
+def _verify_rows(manifest: Manifest, options: VerifyOptions, saved: SavedResults | None) -> ManifestVerification:
     data = SampleFile(options.source.path, options.source.options) if options.profiles_rows else None
     with start_server(manifest, data) as server:
         served = serve_rows(server, options.source)
@@ -197,7 +196,7 @@ def _verify_rows(manifest: Manifest, options: VerifyOptions, saved: SavedResults
         samples = record_samples(manifest, server, served) if options.write and may_match else None
     if results is not None:
         report = add_saved_comparisons(report, manifest, results)
-    return Verification(report, samples)
+    return ManifestVerification(report, samples)
 
 
 def _check_members(served: ServedRows, options: VerifyOptions) -> list[MemberCheck]:
@@ -212,7 +211,7 @@ def _build_photo_checker(options: VerifyOptions) -> PhotoChecker | None:
     return PhotoChecker(options.source, options.tolerance, options.allow_pickle) if options.checks_photos else None
 
 
-def _verify_items(manifest: Manifest, options: VerifyOptions, saved: SavedResults | None) -> Verification:
+def _verify_items(manifest: Manifest, options: VerifyOptions, saved: SavedResults | None) -> ManifestVerification:
     """Check the results of whole items, and then the members on the rows that the transforms make."""
     spec = manifest.ensemble.spec
     rows = select_rows(options.source, describe_model(manifest.ensemble.metadata.name, spec))
@@ -230,7 +229,7 @@ def _verify_items(manifest: Manifest, options: VerifyOptions, saved: SavedResult
     compare = find_reference(spec) is None
     record = options.write and not apply_own_results(report).is_mismatch
     if not compare and not record:
-        return Verification(report)
+        return ManifestVerification(report)
     photos = _build_photo_checker(options)
     members, samples = check_members_on_rows(
         manifest,
@@ -243,10 +242,10 @@ def _verify_items(manifest: Manifest, options: VerifyOptions, saved: SavedResult
     )
     if report.saved or covers_transforms(spec, members):
         report = replace(report, transforms=[check for check in report.transforms if check.member != TRANSFORMS])
-    return Verification(replace(report, members=[*members, *list_shadows(spec)]), samples)
+    return ManifestVerification(replace(report, members=[*members, *list_shadows(spec)]), samples)
 
 
-def _verify_items_once(manifest: Manifest, options: VerifyOptions, saved: SavedResults | None) -> Verification:
+def _verify_items_once(manifest: Manifest, options: VerifyOptions, saved: SavedResults | None) -> ManifestVerification:
     """Compare functions that have side effects with `--expected`. Without a reference, no record runs."""
     if options.write:
         raise DataError("--write: the saved functions have side effects, and a recording repeats records; save again")
@@ -260,7 +259,9 @@ def _verify_items_once(manifest: Manifest, options: VerifyOptions, saved: SavedR
         tolerance = find_loosest_tolerance(server) if options.tolerance is None else Tolerance(options.tolerance)
         expected = _compare_items_with_expected(server.model, rows, tolerance, options)
         report = _start_report(server.model, rows, expected, options)
-    return Verification(report if saved is None else add_recorded_calls(report, manifest, saved, options.tolerance))
+    return ManifestVerification(
+        report if saved is None else add_recorded_calls(report, manifest, saved, options.tolerance)
+    )
 
 
 def _check_items(
@@ -304,7 +305,7 @@ def _start_report(
     )
 
 
-def verify_server(url: str, options: VerifyOptions) -> Verification:
+def verify_server(url: str, options: VerifyOptions) -> ManifestVerification:
     """Compare the predictions of a running ensemble with `--expected`.
 
     Raises:
@@ -320,7 +321,7 @@ def verify_server(url: str, options: VerifyOptions) -> Verification:
         report = replace(report, records=check_records(server, rows, tolerance))
         return compare_decoded_files(report, server, rows, compare_items)
 
-    return Verification(run_on_accepted_rows(server, select_rows(options.source, server), compare))
+    return ManifestVerification(run_on_accepted_rows(server, select_rows(options.source, server), compare))
 
 
 def _require_files(options: VerifyOptions) -> None:

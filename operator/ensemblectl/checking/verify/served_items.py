@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.checks.tolerances import Tolerance
 from ensemblectl.checking.verify.commands import MemberCheck
-from ensemblectl.checking.verify.expected import pair_with_expected
+from ensemblectl.checking.verify.expected.comparison import pair_with_expected
 from ensemblectl.checking.verify.item_results import compare_pair
 from ensemblectl.checking.verify.members import request_outputs
 from ensemblectl.checking.verify.rows import Arrays, RowSource, SelectedRows

@@ -21,7 +21,7 @@ from ensemble_runtime.checks.subsets import match_subset
 from ensemble_runtime.config import Member
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.errors import EnsembleError
-from ensemblectl.checking.verify.commands import MemberCheck, Outcome, UnverifiedReason
+from ensemblectl.checking.verify.commands import CheckStatus, MemberCheck, UnverifiedReason
 from ensemblectl.checking.verify.item_results import compare_pair
 from ensemblectl.checking.verify.members import (
     find_member_tolerance,
@@ -31,7 +31,7 @@ from ensemblectl.checking.verify.members import (
 )
 from ensemblectl.checking.verify.report import VerificationReport
 from ensemblectl.checking.verify.rows import Arrays
-from ensemblectl.checking.verify.samples import remove_members
+from ensemblectl.checking.verify.stored.samples import remove_members
 from ensemblectl.running.local.models import fetch_samples_file
 from ensemblectl.running.local.private_server import OfflineServer
 from ensemblectl.running.local.training.selection import STACKING_MODEL, find_mismatches, list_trained_models
@@ -92,7 +92,7 @@ def _correct_check(check: MemberCheck, mismatch: str, proof: Sequence[Comparison
     elif proof:
         notes = (*check.notes, f"{mismatch}; it still reproduces {_SAMPLES}")
         changes = {"notes": tuple(dict.fromkeys(notes))}
-    elif check.cause is None or check.outcome is Outcome.VERIFIED:
+    elif check.cause is None or check.outcome is CheckStatus.VERIFIED:
         changes = {"reason": UnverifiedReason.OTHER_VERSIONS, "cause": cause}
     elif cause not in check.cause:  # it differs or is unverified already
         changes = {"cause": f"{check.cause}; it was also {cause}"}

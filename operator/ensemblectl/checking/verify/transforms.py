@@ -15,11 +15,11 @@ from ensemble_runtime.checks.samples import Samples
 from ensemble_runtime.util.npz import write_npz
 from ensemblectl.checking.verify.commands import MemberCheck
 from ensemblectl.checking.verify.members import check_members, remove_transforms, serve_rows, start_server
-from ensemblectl.checking.verify.photos import PhotoChecker, merge_checks
-from ensemblectl.checking.verify.recorded_requests import record_requests
+from ensemblectl.checking.verify.photos.check import PhotoChecker, merge_checks
 from ensemblectl.checking.verify.rows import RowSource
-from ensemblectl.checking.verify.samples import record_samples
 from ensemblectl.checking.verify.served_items import ServedItems
+from ensemblectl.checking.verify.stored.recorded_requests import record_requests
+from ensemblectl.checking.verify.stored.samples import record_samples
 from ensemblectl.clients.gateway.inference import RequestSender, is_ragged, split_rows
 from ensemblectl.data.inputs import DataOptions
 from ensemblectl.data.item_rows import ItemRows, split_items

@@ -49,10 +49,10 @@ def run_bench(
     Raises:
         EnsembleError: The server is unreachable or returned an error.
     """
-    from ensemblectl.clients.gateway.load_generator import Load
+    from ensemblectl.clients.gateway.load_generator import LoadOptions
     from ensemblectl.clients.gateway.server import resolve_server
     from ensemblectl.running.local.benchmark import benchmark_server, render_benchmark
 
     server = resolve_server(address, port)
-    document = benchmark_server(server, Load(connections, rows, seconds), data)
+    document = benchmark_server(server, LoadOptions(connections, rows, seconds), data)
     emit(output, document, lambda: render_benchmark(server, document))

@@ -141,10 +141,10 @@ def show_evaluation(file: Path, options: EvaluateOptions, html: Path | None, out
     Raises:
         EnsembleError: The manifest, a model or a device is invalid or missing, or the data does not match the inputs.
     """
+    from ensemblectl.checking.evaluate.breakdown_rendering import make_thumbnails
     from ensemblectl.checking.evaluate.ensemble import evaluate_ensemble, write_evaluation
     from ensemblectl.checking.evaluate.rendering import render_evaluation, render_evaluation_html
-    from ensemblectl.checking.evaluate.worst_files import make_thumbnails
-    from ensemblectl.checking.verify.reweighting import reweight_samples
+    from ensemblectl.checking.verify.stored.reweighting import reweight_samples
     from ensemblectl.util.integration_registry import find_hook
     from ensemblectl.util.manifests.files import read_manifest
 

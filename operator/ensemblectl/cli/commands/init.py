@@ -209,13 +209,13 @@ def init(
     from ensemblectl.importing.init.background import add_background
     from ensemblectl.importing.init.decisions import Decisions
     from ensemblectl.importing.init.evidence import Hints
-    from ensemblectl.importing.init.generate import ImageOptions, generate_manifest, parse_rule, report_decisions
+    from ensemblectl.importing.init.generate import ImageInputOptions, generate_manifest, parse_rule, report_decisions
     from ensemblectl.importing.init.inputs.sample_file import add_sample
     from ensemblectl.importing.init.outputs.scales import compare_scales
     from ensemblectl.util.manifests.guesses import record_guesses
 
     _check_image_options(image, normalize, text)
-    images = None if image is None else ImageOptions(_parse_image_size(image), normalize)
+    images = None if image is None else ImageInputOptions(_parse_image_size(image), normalize)
     _check_data_options(data, has_labels=labels is not None, explain=explain)
     text_format = parse_data_options("", decimal, encoding, None, resize=False).text_format
     hints = Hints(

@@ -116,7 +116,7 @@ def show_optimization(
     """
     from ensemblectl.checking.optimize.rendering import render_optimization, render_optimization_html
     from ensemblectl.checking.optimize.run import optimize_ensemble
-    from ensemblectl.checking.verify.reweighting import reweight_samples
+    from ensemblectl.checking.verify.stored.reweighting import reweight_samples
 
     optimization = optimize_ensemble(file, options)
     report = optimization.report
@@ -137,7 +137,7 @@ def _update_samples(file: Path, verification: Verification | None, options: Opti
     """Record the samples again if the manifest has any. They hold the user's data, so none are added."""
     from ensemblectl.checking.verify.rows import RowSource
     from ensemblectl.checking.verify.run import update_samples
-    from ensemblectl.checking.verify.saved import read_current_results
+    from ensemblectl.checking.verify.stored.saved import read_current_results
     from ensemblectl.data.files import STDIN
     from ensemblectl.util.manifests.files import read_manifest
 

@@ -29,7 +29,7 @@ from ensemblectl.cli.output import BAD_ROWS_EXIT_CODE, OutputFormat, emit
 from ensemblectl.util.messages import note
 
 if TYPE_CHECKING:
-    from ensemblectl.running.predict.run import Predictions, PredictOptions
+    from ensemblectl.running.predict.run import FilePredictions, PredictOptions
 
 
 def predict(
@@ -126,7 +126,7 @@ def show_predictions(address: str, port: int, data: Path, options: PredictOption
     return BAD_ROWS_EXIT_CODE if predictions.errors else 0
 
 
-def _to_document(predictions: Predictions) -> dict[str, Any]:
+def _to_document(predictions: FilePredictions) -> dict[str, Any]:
     from ensemblectl.clients.gateway.results import to_lists
 
     document: dict[str, Any] = {

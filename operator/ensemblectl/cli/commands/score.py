@@ -162,11 +162,11 @@ def score_locally(
         EnsembleError: The manifest, a model or the data is invalid, `out` belongs to another run, or I/O failed.
     """
     from ensemblectl.running.local.serving import Terminated
-    from ensemblectl.running.score.parts import Shard
+    from ensemblectl.running.score.parts import UnitShard
     from ensemblectl.running.score.rendering import render_scoring_summary
     from ensemblectl.running.score.run import score_dataset
 
-    share = Shard.parse(shard) if shard else None
+    share = UnitShard.parse(shard) if shard else None
     try:
         summary = score_dataset(file, data, out, options=options, profiles=profiles, shard=share)
     except Terminated:

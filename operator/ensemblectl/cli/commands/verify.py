@@ -26,7 +26,7 @@ from ensemblectl.util.messages import note, summarize_messages, warn
 
 if TYPE_CHECKING:
     from ensemblectl.checking.verify.run import VerifyOptions
-    from ensemblectl.checking.verify.saved import SavedResults
+    from ensemblectl.checking.verify.stored.saved import SavedResults
 
 
 def verify(
@@ -98,7 +98,7 @@ def verify(
     """
     from ensemblectl.checking.verify.rows import RowSource
     from ensemblectl.checking.verify.run import VerifyOptions
-    from ensemblectl.checking.verify.saved import read_saved_results
+    from ensemblectl.checking.verify.stored.saved import read_saved_results
     from ensemblectl.util.manifests.files import read_manifest
 
     is_url = "://" in address
@@ -149,7 +149,7 @@ def show_verification(address: str, options: VerifyOptions, output: OutputFormat
     """
     from ensemblectl.checking.verify.rendering import render_report
     from ensemblectl.checking.verify.run import verify_manifest, verify_server
-    from ensemblectl.checking.verify.samples import store_samples
+    from ensemblectl.checking.verify.stored.samples import store_samples
 
     is_url = "://" in address
     with summarize_messages(f"verifying {'the running ensemble' if is_url else address}", verbose=verbose):

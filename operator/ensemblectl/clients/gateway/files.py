@@ -31,7 +31,7 @@ class ListedFile(Protocol):
 
 
 @dataclass(frozen=True)
-class StoredFile:
+class SampledFile:
     """A `ListedFile` from a samples file."""
 
     name: str

@@ -39,7 +39,7 @@ _GRACE_SECONDS = 60.0
 
 
 @dataclass(frozen=True)
-class Load:
+class LoadOptions:
     """Parameters of a load test."""
 
     connections: int
@@ -54,7 +54,7 @@ class Load:
 class LoadResult:
     """Statistics of the responses within the measurement window."""
 
-    load: Load
+    load: LoadOptions
     requests: int
     rejected: int
     """Responses with status 429 or 503; the load continues after their `Retry-After` delay."""
@@ -96,7 +96,7 @@ class _Recorder:
     The measurement window opens once the warm-up is over and there have been as many responses as connections.
     """
 
-    load: Load
+    load: LoadOptions
     warm_up_end: float
     """End time of the warm-up."""
     begin: float = math.inf
@@ -118,7 +118,10 @@ class _Recorder:
 
 
 def generate_load(
-    server: ServedModel, load: Load, on_progress: Callable[[float], None] = lambda _: None, inputs: Arrays | None = None
+    server: ServedModel,
+    load: LoadOptions,
+    on_progress: Callable[[float], None] = lambda _: None,
+    inputs: Arrays | None = None,
 ) -> LoadResult:
     """Send requests for the duration of the load test.
 

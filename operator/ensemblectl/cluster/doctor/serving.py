@@ -33,7 +33,7 @@ from ensemble_runtime.config import (
 from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.clients.gateway.inference import predict
-from ensemblectl.clients.gateway.load_generator import Load, generate_load
+from ensemblectl.clients.gateway.load_generator import LoadOptions, generate_load
 from ensemblectl.clients.gateway.server import ServedModel, discover_model
 from ensemblectl.clients.host.client import extract_error, run_runtime_command
 from ensemblectl.errors import RuntimeEndedError
@@ -43,7 +43,7 @@ _HOST = "127.0.0.1"
 _BATCH_SIZE = 16
 _REQUEST_ROWS = (1, 5, 16, 40)
 """Requests for single rows, padded batches, full batches, and several batches."""
-_LOAD = Load(connections=4, rows=_BATCH_SIZE, seconds=2.0)
+_LOAD = LoadOptions(connections=4, rows=_BATCH_SIZE, seconds=2.0)
 _MAX_MEMORY_BYTES = 2**30
 """The server requires the planned memory to be free, and other processes of a workstation change that amount."""
 _BUG_REMEDY = "check the GPU with nvidia-smi, and report this output as a bug"

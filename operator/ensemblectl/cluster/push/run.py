@@ -1,7 +1,8 @@
 """Uploads the local files of a manifest, and prints the manifest for a cluster.
 
 The output is usually piped into `kubectl apply`. So the checks come before the upload, and the manifest is printed only
-once every file that it names has arrived.
+once every file that it names has arrived. A samples file is first reduced to what pods use, so that the other records
+of the user's data stay on this machine.
 """
 
 from __future__ import annotations
@@ -10,15 +11,20 @@ import json
 import os
 import sys
 import tempfile
+import zipfile
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from rich.filesize import decimal
 
 from ensemble_operator.api.contradiction import Path as FieldPath
 from ensemble_operator.api.document import spell
+from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.manifests.objects import Object
+from ensemble_runtime.checks.samples import REPLICA_REQUESTS, read_samples, write_samples
+from ensemble_runtime.config.transforms.spec import has_side_effects
 from ensemblectl.cluster.push.cluster_manifest import (
     check_required_variables,
     format_documents,
@@ -28,9 +34,8 @@ from ensemblectl.cluster.push.cluster_manifest import (
     set_secret,
 )
 from ensemblectl.cluster.push.destination import upload_bundles, warn_if_password_expires
-from ensemblectl.cluster.push.files import DATA_FIELDS, SAMPLES_FIELD, Bundle, collect_bundles, find_sources
+from ensemblectl.cluster.push.files import DATA_FIELDS, SAMPLES_FIELD, Bundle, LocalFile, collect_bundles, find_sources
 from ensemblectl.cluster.push.images.selection import ImageOptions, export_context, pin_environment
-from ensemblectl.cluster.push.samples import reduce_samples
 from ensemblectl.cluster.push.volumes import place_writes
 from ensemblectl.util.manifests.files import read_text
 from ensemblectl.util.messages import format_names, note, warn
@@ -102,3 +107,25 @@ def _print_advice(document: Object, bundles: Mapping[FieldPath, Bundle], destina
         note(f"without --secret, pods need {access} to download the files")
     if len(json.dumps(document)) > _MAX_ANNOTATION_BYTES:
         warn("the manifest is too large for client-side apply; use `kubectl apply --server-side`")
+
+
+def reduce_samples(spec: EnsembleSpec, bundle: Bundle, folder: Path) -> Bundle:
+    """Return the samples file to upload. A smaller one is written into `folder`, and equal files give equal bytes.
+
+    Raises:
+        ManifestError: It is damaged, or of a later release.
+    """
+    (file,) = bundle.files
+    if not zipfile.is_zipfile(file.path):  # it has no stored requests; `push` does not validate a file's format
+        return bundle
+    samples = read_samples(file.path)
+    # Where a replica runs no stored request, the first one still provides real rows for profiles.
+    count = REPLICA_REQUESTS if spec.transforms and not has_side_effects(spec) else 1
+    synthetic = samples.provenance.synthetic
+    if synthetic is None or len(samples.requests) <= count:  # without `synthetic`, a replica may read all requests
+        return bundle
+
+    provenance = replace(samples.provenance, synthetic=tuple(position for position in synthetic if position < count))
+    path = folder / file.name
+    sha256 = write_samples(path, replace(samples, requests=samples.requests[:count], provenance=provenance))
+    return Bundle(sha256, (LocalFile(path, file.name, path.stat().st_size, sha256),))

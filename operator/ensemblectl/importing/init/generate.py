@@ -38,8 +38,7 @@ from ensemblectl.importing.init.manifest import MemberEntry, render_manifest, re
 from ensemblectl.importing.init.preprocessing.image_graph import ImageGraph, graph_digest, write_graphs
 from ensemblectl.importing.init.preprocessing.images import infer_image_signature
 from ensemblectl.importing.init.preprocessing.photos import enable_reduced_decoding, shrinks_photos
-from ensemblectl.importing.init.preprocessing.text import infer_text_signature
-from ensemblectl.importing.init.preprocessing.truncation import limit_texts
+from ensemblectl.importing.init.preprocessing.text import infer_text_signature, limit_texts
 from ensemblectl.importing.init.signature import EnsembleSignature, infer_signature
 from ensemblectl.importing.init.tasks import parse_task
 from ensemblectl.importing.init.unused_objects import list_unused_objects
@@ -150,7 +149,7 @@ def _slug(text: str, fallback: str) -> str:
 
 
 @dataclass(frozen=True)
-class ImageOptions:
+class ImageInputOptions:
     """Options of an ensemble whose input is raw images."""
 
     size: int
@@ -165,7 +164,7 @@ def generate_manifest(
     name: str | None,
     hints: Hints,
     shapes: Mapping[str, Sequence[int]],
-    images: ImageOptions | None = None,
+    images: ImageInputOptions | None = None,
     text: bool = False,
     strict: bool = False,
     verify: Callable[[Manifest], None] = lambda manifest: None,
@@ -229,7 +228,7 @@ class _Draft:
 
 
 def _list_overriding_options(
-    hints: Hints, shapes: Mapping[str, Sequence[int]], images: ImageOptions | None, *, text: bool
+    hints: Hints, shapes: Mapping[str, Sequence[int]], images: ImageInputOptions | None, *, text: bool
 ) -> list[str]:
     """Return the options that the user has passed to override the evidence in the models."""
     is_passed = {
@@ -255,7 +254,7 @@ def _infer_manifest(
     name: str | None,
     hints: Hints,
     shapes: Mapping[str, Sequence[int]],
-    images: ImageOptions | None,
+    images: ImageInputOptions | None,
     *,
     text: bool,
     folder: Path,

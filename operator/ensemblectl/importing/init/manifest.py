@@ -1,19 +1,26 @@
-"""Builds the spec of a concise manifest, with comments where `init` had to guess. Pure."""
+"""Builds the spec of a concise manifest, with comments where `init` had to guess. Pure.
+
+The user has to review the manifest, so it leaves out the fields that only repeat their defaults.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
+from typing import Any
 
+from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.schema import structural
 from ensemble_runtime.config import Precision, Predictions, TensorSpec, Truncation
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.rules import DEFAULT_RULE, rule_traits
 from ensemblectl.importing.authoring.manifest import Commented, format_manifest
-from ensemblectl.importing.init.defaults import omit_defaults
 from ensemblectl.importing.init.signature import EnsembleSignature, MemberOverrides
 from ensemblectl.importing.init.tensors import EnsembleTensor
 
 _OVERRIDES = ("inputs", "outputs", "classes", "predictions", "columns", "categories", "detection")
+_Schema = Mapping[str, Any]
 
 
 @dataclass(frozen=True)
@@ -51,7 +58,7 @@ def render_manifest(
 
 def render_spec(name: str, spec: Mapping[str, object]) -> str:
     """Return the manifest of a complete `spec` as YAML, without its defaults, except for the rule."""
-    concise = omit_defaults(spec)
+    concise = _omit_defaults(spec)
     combination = concise.get("combination", {})
     if "members" in concise and isinstance(combination, Mapping):  # otherwise validation reports the error
         concise["combination"] = {"rule": DEFAULT_RULE, **combination}
@@ -127,3 +134,42 @@ def _declare_combination(signature: EnsembleSignature, rule: str, members: int) 
     weighted_rule = rule if traits.weighted else traits.weighted_variant
     comment = f"{weighted_rule} uses each member's `weight`" if weighted_rule and members > 1 else ""
     return {"rule": Commented(rule, comment), **fields}
+
+
+def _omit_defaults(spec: Mapping[str, object]) -> dict[str, object]:
+    """Return a spec, which may be invalid, without the values that the API server would fill in.
+
+    If the members' weights differ, a weight of 1 stays, because a reader compares it with the others.
+    """
+    kept_names = ["weight"] if _has_other_weight(spec.get("members")) else []
+    return _omit_fields(spec, _build_schema(), kept_names)
+
+
+@cache
+def _build_schema() -> _Schema:
+    return structural(EnsembleSpec)
+
+
+def _has_other_weight(members: object) -> bool:
+    if not isinstance(members, list | tuple):
+        return False
+    return any(isinstance(member, Mapping) and member.get("weight", 1) != 1 for member in members)
+
+
+def _omit_fields(fields: Mapping[str, object], schema: _Schema, kept_names: Container[str]) -> dict[str, object]:
+    remaining = {}
+    for name, value in fields.items():
+        field = schema.get("properties", {}).get(name, {})
+        concise = _omit_below(value, field, kept_names)
+        is_default = "default" in field and concise == field["default"]
+        if name in kept_names or not is_default:
+            remaining[name] = concise
+    return remaining
+
+
+def _omit_below(value: object, schema: _Schema, kept_names: Container[str]) -> object:
+    if isinstance(value, Mapping):
+        return _omit_fields(value, schema, kept_names)
+    if isinstance(value, list | tuple):
+        return [_omit_below(item, schema.get("items", {}), kept_names) for item in value]
+    return value

@@ -12,8 +12,8 @@ from ensemblectl.importing.init.evidence import NO_HINTS, Evidence, Hints, Inspe
 from ensemblectl.importing.init.inputs.assembly import infer_inputs
 from ensemblectl.importing.init.matching import match_outputs
 from ensemblectl.importing.init.outputs.assembly import assemble_outputs
+from ensemblectl.importing.init.outputs.built_outputs import InferredOutputs
 from ensemblectl.importing.init.outputs.detections import build_detections
-from ensemblectl.importing.init.outputs.records import InferredOutputs
 from ensemblectl.importing.init.rules.kinds import decide_tasks
 from ensemblectl.importing.init.rules.layouts import decide_detectors
 from ensemblectl.importing.init.rules.metadata import reject_unsupported_tasks

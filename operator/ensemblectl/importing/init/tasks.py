@@ -34,7 +34,7 @@ _WORD_SEPARATOR = re.compile(r"[\s_]|(?<=[a-z])-(?=[a-z])")
 
 
 @dataclass(frozen=True)
-class Task:
+class OutputTask:
     """A decision on an output: its kind, the reason, and the parameters of that kind."""
 
     kind: OutputKind | None
@@ -56,18 +56,18 @@ class Task:
 class TaskOptions:
     """The parsed `--task` options."""
 
-    shared: Task | None
+    shared: OutputTask | None
     """`--task KIND`."""
-    by_output: Mapping[str, Task]
+    by_output: Mapping[str, OutputTask]
     """`--task OUTPUT=KIND`."""
 
     @property
-    def tasks(self) -> list[Task]:
+    def tasks(self) -> list[OutputTask]:
         """All tasks that give a kind, which excludes `skip`."""
         return [task for task in (self.shared, *self.by_output.values()) if task and task.kind]
 
     @property
-    def detection(self) -> Task | None:
+    def detection(self) -> OutputTask | None:
         """The first option that asks for detection."""
         return next((task for task in self.tasks if task.kind is OutputKind.DETECTION), None)
 
@@ -89,7 +89,7 @@ def parse_task_options(texts: Mapping[str, str]) -> TaskOptions:
     return TaskOptions(shared, by_output)
 
 
-def parse_task(text: str, reason: str = TASK_OPTION) -> Task:
+def parse_task(text: str, reason: str = TASK_OPTION) -> OutputTask:
     """Parse `KIND[:DETAIL...]`, such as `binary:logits`, `quantiles:0.1,0.5,0.9` or `segmentation:axis=2`.
 
     Raises:
@@ -99,7 +99,7 @@ def parse_task(text: str, reason: str = TASK_OPTION) -> Task:
     name = name.removesuffix("classification") or name
     if name not in _KINDS:
         raise ManifestError(f"--task: got '{text}', expected one of {', '.join(map(format_kind, OutputKind))}, skip")
-    task = Task(_KINDS[name], reason)
+    task = OutputTask(_KINDS[name], reason)
     for detail in details:
         detailed = _apply_detail(task, detail)
         if detailed is None:
@@ -111,7 +111,7 @@ def parse_task(text: str, reason: str = TASK_OPTION) -> Task:
     return task
 
 
-def _apply_detail(task: Task, detail: str) -> Task | None:
+def _apply_detail(task: OutputTask, detail: str) -> OutputTask | None:
     """Return the task with the parameter that a detail sets; None if its kind has no such parameter."""
     if task.kind in CLASSIFYING_KINDS and detail in ("logits", "probabilities"):
         return replace(task, predictions=Predictions(detail))
@@ -132,6 +132,6 @@ def format_kind(kind: OutputKind) -> str:
     return to_snake_case(kind).replace("_", "-")
 
 
-def format_levels(task: Task) -> str:
+def format_levels(task: OutputTask) -> str:
     """Return the quantile levels as `--task` spells them; empty for other kinds."""
     return ",".join(map(str, task.quantiles or ()))

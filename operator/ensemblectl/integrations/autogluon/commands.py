@@ -14,7 +14,7 @@ from ensemble_runtime.config.base import Schema
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.model_description import SampleColumn
 from ensemble_runtime.integrations.autogluon.options import FOLD_FORMAT
-from ensemblectl.checking.verify.commands import DataFile, MemberCheck
+from ensemblectl.checking.verify.commands import MemberCheck, RowsFile
 
 
 class PredictorImportRequest(Schema):
@@ -47,7 +47,7 @@ class PredictorCheckRequest(Schema):
     predictor: Path
     model: str | None
     inputs: tuple[TensorSpec, ...] = Field(description="The actions of a request.")
-    data: DataFile
+    data: RowsFile
     served: Path = Field(description="An .npz file with the served outputs.")
     tolerance: Tolerance
     is_stacked: bool

@@ -9,7 +9,7 @@ from ensemble_runtime.config import Datatype, OutputKind, Rule
 from ensemble_runtime.config.model_description import TensorSignature
 from ensemble_runtime.config.rules import DEFAULT_RULE
 from ensemblectl.importing.init.evidence import Hints, InspectedModel
-from ensemblectl.importing.init.generate import ImageOptions
+from ensemblectl.importing.init.generate import ImageInputOptions
 from ensemblectl.importing.init.preprocessing.image_graph import ImageGraph
 from ensemblectl.importing.init.preprocessing.images import infer_image_signature
 from ensemblectl.importing.init.signature import EnsembleSignature, infer_precision, infer_signature
@@ -33,13 +33,13 @@ class _Canvas:
 
 
 def infer_photo_signature(
-    models: Sequence[InspectedModel], hints: Hints, images: ImageOptions | None
+    models: Sequence[InspectedModel], hints: Hints, images: ImageInputOptions | None
 ) -> tuple[EnsembleSignature, tuple[ImageGraph, ...]]:
     """Return the signature and the preprocessing graphs for models of which Ultralytics has exported some."""
     if _can_letterbox(models, hints, images.normalize if images else None):
         return _infer_letterbox_signature(models, hints), ()
     if images is None and all(_has_task(model, "classify") for model in models):
-        images = ImageOptions(-1, None)
+        images = ImageInputOptions(-1, None)
     graphs: tuple[ImageGraph, ...] = ()
     if images is None:
         signature = infer_signature(models, hints)

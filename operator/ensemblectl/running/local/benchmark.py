@@ -12,7 +12,7 @@ from rich.console import Group, RenderableType
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.clients.gateway.inference import Arrays, is_ragged, validate_inputs
-from ensemblectl.clients.gateway.load_generator import PHOTO_SIZE, Load, generate_load
+from ensemblectl.clients.gateway.load_generator import PHOTO_SIZE, LoadOptions, generate_load
 from ensemblectl.clients.gateway.server import ServedModel, cascade_counts, list_tuning_members
 from ensemblectl.data.files import find_sources
 from ensemblectl.data.inputs import DataOptions, read_inputs
@@ -25,7 +25,7 @@ _MAX_TUNING_SECONDS = 600.0
 _POLL_SECONDS = 0.2
 
 
-def benchmark_server(server: ServedModel, load: Load, data: Path | None = None) -> dict[str, Any]:
+def benchmark_server(server: ServedModel, load: LoadOptions, data: Path | None = None) -> dict[str, Any]:
     """Return the throughput and latency under a load of random rows, or of those in `data`, as plain data.
 
     Raises:
@@ -77,7 +77,7 @@ def _wait_for_tuning(server: ServedModel) -> None:
         time.sleep(_POLL_SECONDS)
 
 
-def _read_rows(server: ServedModel, data: Path, load: Load) -> Arrays:
+def _read_rows(server: ServedModel, data: Path, load: LoadOptions) -> Arrays:
     items = list_items([str(data)], server, DataOptions())
     if items is not None:
         return to_file_inputs(items, server)

@@ -53,16 +53,14 @@ from ensemblectl.running.local.models import (
     warn_about_spec,
 )
 from ensemblectl.running.local.profile_store import ProfileStore, get_default_root, read_cpu_model
-from ensemblectl.running.local.profiling import Profiler
-from ensemblectl.running.local.shared_weights import may_share_layers
+from ensemblectl.running.local.profiling import Profiler, load_transform_profile, may_share_layers
 from ensemblectl.running.local.training.selection import warn_about_versions
-from ensemblectl.running.local.transform_profiling import load_transform_profile
 from ensemblectl.running.local.unprofiled_plans import build_nominal_profiles, may_run_in_place
 from ensemblectl.util.manifests.files import read_manifest, read_profiles
 from ensemblectl.util.messages import note, progress
 
 if TYPE_CHECKING:
-    from ensemblectl.data.sample import Sample, SampleFile
+    from ensemblectl.data.sample import ProfilingRows, SampleFile
 
 _PHYSICAL_KINDS = (DeviceKind.GPU, DeviceKind.CPU)
 _QUICK_FOLDER = "quick"
@@ -263,11 +261,10 @@ def _import_member_libraries(spec: EnsembleSpec, devices: Sequence[Device]) -> A
     return HOSTS.import_meanwhile(find_libraries(SERVE, spec)) if has_only_cpus else nullcontext()
 
 
-def _read_samples(ensemble: InferenceEnsemble, data: SampleFile) -> tuple[Sample | None, Sample | None]:
+def _read_samples(ensemble: InferenceEnsemble, data: SampleFile) -> tuple[ProfilingRows | None, ProfilingRows | None]:
     """Return the rows to profile the members on, and the items for the transforms."""
     # The readers are imported on demand, because `up` keeps its imports for as long as it serves.
-    from ensemblectl.data.item_sample import read_item_sample
-    from ensemblectl.data.sample import read_sample
+    from ensemblectl.data.sample import read_item_sample, read_sample
 
     rows = read_sample(ensemble, data)
     return rows, read_item_sample(ensemble, data) if ensemble.spec.transforms else None
@@ -317,7 +314,7 @@ def _profile_devices(
     digests: dict[str, str],
     stated: ProfileTable,
     row_bytes: int,
-    sample: Sample | None,
+    sample: ProfilingRows | None,
     devices: tuple[Device, ...],
     *,
     refresh: bool,
@@ -399,7 +396,7 @@ def with_interference(prepared: PlanningInput) -> PlanningInput:
     return replace(prepared, profiles=measured.merge(profiles))
 
 
-def _profile_store(spec: EnsembleSpec, sample: Sample | None = None, folder: str = "") -> ProfileStore:
+def _profile_store(spec: EnsembleSpec, sample: ProfilingRows | None = None, folder: str = "") -> ProfileStore:
     """Return the profile cache for this CPU model and row size."""
     return ProfileStore(
         get_default_root() / folder, read_cpu_model(), spec.row_bytes, sample.digest if sample else None

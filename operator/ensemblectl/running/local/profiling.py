@@ -1,4 +1,8 @@
-"""Measures the profiles of an ensemble's members on this machine, in runtime subprocesses."""
+"""Measures the profiles of an ensemble's members and transforms on this machine, in runtime subprocesses.
+
+A measurement delays the first response, so a stated or cached profile is used where there is one. For the same reason,
+a quick profile includes a member's layers only if it may share some with another member.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ import os
 import tempfile
 import threading
 import time
+import zipfile
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -20,6 +25,14 @@ from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.fusion import can_be_fused
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
+from ensemble_operator.manifests.shared_layers import list_sharing_candidates
+from ensemble_operator.manifests.transforms import (
+    build_profile_request,
+    find_transform_profile,
+    format_transform_name,
+    get_transform_key,
+    is_profiled_on_samples,
+)
 from ensemble_operator.planner.variants.partitioning import find_pair
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import (
@@ -29,23 +42,27 @@ from ensemble_operator.profiles.table import (
     dump_known_point,
     parse_layers,
     parse_point,
+    parse_transform_facts,
 )
 from ensemble_runtime.commands.base import parse_request
 from ensemble_runtime.commands.messages.profiles import MemberRecord, ProfilingProgress
 from ensemble_runtime.commands.messages.profiling import PartitionRequest
-from ensemble_runtime.commands.table import PARTITION, PROFILE
-from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.commands.table import PARTITION, PROFILE, PROFILE_TRANSFORMS
+from ensemble_runtime.config import DeviceKind, ModelFormat
+from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 from ensemblectl.clients.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.running.local.models import dump_tensors
 from ensemblectl.running.local.profile_store import ProfileStore
-from ensemblectl.running.local.shared_weights import may_share_layers
 from ensemblectl.util.messages import note, note_if_no_tty, progress
 
 if TYPE_CHECKING:
-    from ensemblectl.data.sample import Sample
+    from ensemblectl.data.sample import ProfilingRows
+
 
 _Group = Sequence[ProfileRequest]
+_MIN_WEIGHT_BYTES = 2**14
+"""Smaller tensors are often equal in unrelated models, such as unused biases and tables of positions."""
 
 
 def _parse_profile(want: ProfileRequest, record: MemberRecord) -> Profile:
@@ -76,7 +93,7 @@ class Profiler:
     digests: Mapping[str, str]
     devices: Sequence[Device]
     store: ProfileStore
-    sample: Sample | None = None
+    sample: ProfilingRows | None = None
 
     def measure_all(
         self, wanted: Sequence[ProfileRequest], *, quick: bool = False, discard: bool = False
@@ -263,3 +280,80 @@ class Profiler:
             if (self.digests[member.name], member.precision) == (want.digest, want.precision)
             and want.partition in (None, member.partition)
         )
+
+
+def load_transform_profile(
+    spec: EnsembleSpec,
+    stated: ProfileTable,
+    store: ProfileStore,
+    sample: ProfilingRows | None,
+    *,
+    refresh: bool,
+    is_optional: bool = False,
+) -> ProfileTable:
+    """Return a table with the profile of an ensemble's transforms: a stated or cached one, or a new measurement.
+
+    Args:
+        stated: The profiles in the manifest and in the user's files.
+        sample: The items to profile on, for which `store` was opened.
+        refresh: Ignore a cached profile.
+        is_optional: Return an empty table instead of measuring.
+
+    Raises:
+        RuntimeCommandError: A transform cannot be loaded, or rejects an item of the sample.
+    """
+    key = get_transform_key(spec)
+    profile = find_transform_profile(spec, stated)
+    if profile is None and not refresh:
+        profile = find_transform_profile(spec, store.load([key]))
+    if profile is None and is_optional:
+        return ProfileTable()
+    if profile is None:
+        profile = _measure_transforms(spec, sample)
+        store.discard(key)
+        store.save(profile)
+    return build_table([profile])
+
+
+def _measure_transforms(spec: EnsembleSpec, sample: ProfilingRows | None) -> Profile:
+    request = build_profile_request(spec)
+    if is_profiled_on_samples(spec):
+        request |= spec.model_dump(mode="json", by_alias=True, include={"verification"})
+    with progress() as bar, tempfile.TemporaryFile() as file:  # it has no name, so no items can be left behind
+        bar.add_task("profiling", total=None, detail=f"transform {format_transform_name(spec)}")
+        if sample is not None:
+            file.write(sample.content)
+            file.flush()
+            request["data"] = f"/proc/{os.getpid()}/fd/{file.fileno()}"
+        records = list(run_runtime_command(PROFILE_TRANSFORMS, parse_request(TransformProfileRequest, request)))
+    digest, device_type, precision, _ = get_transform_key(spec)
+    points = tuple(map(parse_point, records))
+    return Profile(digest, device_type, precision, points, transform=parse_transform_facts(records[0]["transform"]))
+
+
+def may_share_layers(spec: EnsembleSpec, member: MemberSpec) -> bool:
+    """Return whether a member may share layers with another one.
+
+    The layers of a torch member take a conversion to ONNX, which would delay the first response of ordinary folds.
+    Its archive must therefore have a weight in common with another member's.
+    """
+    others = list_sharing_candidates(spec, member)
+    if member.model.format == ModelFormat.ONNX or not others:
+        return bool(others)
+    checksums = _read_weight_checksums(member)
+    return any(not checksums.isdisjoint(_read_weight_checksums(other)) for other in others)
+
+
+def _read_weight_checksums(member: MemberSpec) -> set[tuple[int, int]]:
+    """Return the size and the CRC of each large tensor in a local torch archive, from its table of contents."""
+    uri = urlsplit(member.model.uri)
+    if uri.scheme != "file":
+        return set()
+    try:
+        with zipfile.ZipFile(unquote(uri.path)) as archive:
+            entries = archive.infolist()
+    except (OSError, zipfile.BadZipFile):  # profiling reports it
+        return set()
+    # Tensors are numbered. The other entries hold the code, which folds have in common too.
+    tensors = [entry for entry in entries if entry.filename[-1:].isdigit()]
+    return {(entry.file_size, entry.CRC) for entry in tensors if entry.file_size >= _MIN_WEIGHT_BYTES}

@@ -14,7 +14,7 @@ from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.data.tables.file_values import NAME_SUFFIX
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.migrations.saved_folders import find_saved_samples
-from ensemblectl.clients.gateway.files import StoredFile, to_object_array
+from ensemblectl.clients.gateway.files import SampledFile, to_object_array
 from ensemblectl.running.local.models import fetch_samples_file
 
 
@@ -25,7 +25,7 @@ def to_client_inputs(request: StoredRequest, spec: EnsembleSpec) -> dict[str, ND
         values = request.inputs[tensor.name]
         if tensor.is_file:
             names = request.inputs.get(tensor.name + NAME_SUFFIX, [b""] * len(values))
-            files = [StoredFile(name.decode(), file.tobytes()) for name, file in zip(names, values, strict=True)]
+            files = [SampledFile(name.decode(), file.tobytes()) for name, file in zip(names, values, strict=True)]
             inputs[tensor.name] = to_object_array(files)
         else:
             inputs[tensor.name] = decode_texts(values)

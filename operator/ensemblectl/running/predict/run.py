@@ -1,4 +1,8 @@
-"""Sends the rows of a file to a running ensemble."""
+"""Sends the rows of a file to a running ensemble.
+
+A result such as a mask can be as large as its input, so none of those stays in memory. With `--save` it becomes a file
+at once, and otherwise a summary of one line.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ from ensemblectl.clients.gateway.explanations import (
     require_explanations,
     to_columns,
 )
+from ensemblectl.clients.gateway.function_calls import RecordClient
 from ensemblectl.clients.gateway.inference import (
     Arrays,
     InferenceResult,
@@ -33,8 +38,7 @@ from ensemblectl.clients.gateway.inference import (
     sends_files,
     validate_inputs,
 )
-from ensemblectl.clients.gateway.records import RecordClient
-from ensemblectl.clients.gateway.results import is_detection, stack_items, to_box_table
+from ensemblectl.clients.gateway.results import find_output_spec, is_detection, stack_items, to_box_table
 from ensemblectl.clients.gateway.server import ServedModel, resolve_server
 from ensemblectl.clients.gateway.unknown_categories import describe_unknown_categories
 from ensemblectl.data.file_layout import Item
@@ -43,10 +47,11 @@ from ensemblectl.data.function_records import can_send_records, read_all_records
 from ensemblectl.data.images import ImageFolder
 from ensemblectl.data.inputs import FILE_IDS_MESSAGE, DataOptions, read_identified_inputs, read_inputs
 from ensemblectl.data.items import list_items, list_table_items, to_file_inputs
+from ensemblectl.data.result_files import TABLE_NAME, ResultFileWriter, list_large_outputs
 from ensemblectl.data.sources import Source
-from ensemblectl.running.predict.destination import ResultDestination
+from ensemblectl.running.predict.rendering import format_row
 from ensemblectl.util.manifests.files import read_manifest
-from ensemblectl.util.messages import format_names, progress, warn
+from ensemblectl.util.messages import format_names, note, progress, warn
 
 _JSON_SUFFIXES = (".json", ".jsonl", ".ndjson")
 
@@ -75,7 +80,7 @@ class PredictOptions:
 
 
 @dataclass(frozen=True)
-class Predictions:
+class FilePredictions:
     """The outputs for all good rows of a file."""
 
     server: ServedModel
@@ -112,7 +117,7 @@ class Predictions:
             save_outputs(file, {self.id_column: np.array(names, np.str_), **table})
 
 
-def predict_file(address: str, port: int, data: Path, options: PredictOptions) -> Predictions:
+def predict_file(address: str, port: int, data: Path, options: PredictOptions) -> FilePredictions:
     """Run inference on a file or a folder, and save the outputs if requested. For `address`, see `resolve_server`.
 
     Raises:
@@ -140,7 +145,7 @@ def _provide_server(address: str, port: int) -> Iterator[ServedModel]:
         yield server.model
 
 
-def _predict_data(server: ServedModel, data: Path, options: PredictOptions) -> Predictions:
+def _predict_data(server: ServedModel, data: Path, options: PredictOptions) -> FilePredictions:
     if options.explain is not None:
         require_explanations(server)
     if options.id_column in server.outputs:
@@ -168,7 +173,7 @@ def _predict_data(server: ServedModel, data: Path, options: PredictOptions) -> P
     return _predict_rows(server, arrays, names, options, row_ids)
 
 
-def _predict_records(server: ServedModel, sources: Sequence[Source], options: PredictOptions) -> Predictions:
+def _predict_records(server: ServedModel, sources: Sequence[Source], options: PredictOptions) -> FilePredictions:
     server.select_outputs(options.include)  # saved functions return all their outputs, so this is only a check
     records, ids = read_all_records(sources, server, options.reading, options.id_column)
     client = RecordClient(server, options.parameters, writes_json=options.writes_json)
@@ -183,7 +188,7 @@ def _predict_records(server: ServedModel, sources: Sequence[Source], options: Pr
 
 def _predict_rows(
     server: ServedModel, arrays: Arrays, names: Sequence[str], options: PredictOptions, row_ids: NDArray[Any] | None
-) -> Predictions:
+) -> FilePredictions:
     outputs = server.select_outputs(options.include)
     result = predict_with_progress(server, arrays, options.rows_per_request, options.parameters, outputs, row_ids)
     for name, values in result.outputs.items():
@@ -214,7 +219,7 @@ def _predict_items(
     row_ids: NDArray[Any] | None = None,
     *,
     is_table: bool,
-) -> Predictions:
+) -> FilePredictions:
     """Send each item on its own. Large results are written or summarized as they arrive."""
     has_member_outputs = any(options.parameters.values())
     destination = ResultDestination(
@@ -246,11 +251,11 @@ def _predict_items(
 
 def _collect(
     server: ServedModel, result: InferenceResult, names: Sequence[str], errors: Mapping[str, str]
-) -> Predictions:
+) -> FilePredictions:
     if result.parameters.get("partial"):
         warn(f"partial responses; missing members: {result.parameters.get('members_missing', 'unknown')}")
     outputs = mask_labels_of_nan_rows(result.outputs, server, names)
-    return Predictions(server, outputs, names, result.parameters, errors)
+    return FilePredictions(server, outputs, names, result.parameters, errors)
 
 
 @contextmanager
@@ -305,3 +310,76 @@ def mask_labels_of_nan_rows(outputs: Arrays, server: ServedModel, names: Sequenc
         f"{', which get no label' if masked else ''} (rows {listed}); check them for missing values"
     )
     return {**outputs, **masked}
+
+
+class ResultDestination:
+    """With `--save`, large results become files in that folder. Without it, they become one-line summaries.
+
+    Attributes:
+        table: The file for the other outputs and for the paths of the large ones, if they are saved.
+    """
+
+    def __init__(
+        self,
+        server: ServedModel,
+        items: Sequence[Item],
+        save: Path | None,
+        included: Sequence[str],
+        *,
+        has_member_outputs: bool,
+        is_table: bool,
+    ) -> None:
+        """Check the destination before any request is sent, and raise `DataError` if it does not suit the outputs."""
+        requested = server.select_outputs(included) or server.default_outputs
+        large = list_large_outputs(server, requested, are_items_files=bool(items[0].files), is_table=is_table)
+        self._server = server
+        self._save = save
+        self._writer = ResultFileWriter(server, large)
+        self._input_paths = {Path(file.path).resolve() for item in items for file in item.files}
+        self._is_one_file = False
+        self.table = save
+        if not large:
+            return
+        if save is None:
+            if server.file_outputs.keys() & large:
+                raise DataError(f"--save: {format_names(large)} is returned as a file; name a folder for it")
+            note(f"{format_names(large)} is only summarized; pass --save FOLDER to write a file for each item")
+            return
+        has_file_name = bool(save.suffix) and not save.is_dir()
+        self._is_one_file = has_file_name and len(items) == 1 and len(requested) == 1 and not has_member_outputs
+        if save.suffix.lower() in (*TABLE_SUFFIXES, ".npz") or (has_file_name and not self._is_one_file):
+            raise DataError(
+                f"--save: got {save}, expected a folder, because each item has files for {format_names(large)}"
+            )
+        self.table = None if self._is_one_file else save / TABLE_NAME
+
+    def reduce(self, item: Item, outputs: Arrays) -> Arrays:
+        """Return the outputs of one item, with a path or a summary in place of each large one.
+
+        Raises:
+            DataError: A file cannot be written.
+        """
+        if self._save is not None:
+            return self._writer.store(item.stem, outputs, self._write)
+        reduced = dict(outputs)
+        for name in filter(self._writer.is_large, outputs):
+            spec = find_output_spec(name, self._server)
+            assert spec is not None
+            classes = self._server.classes.get(spec.of or spec.name, ())
+            reduced[name] = np.array([format_row(outputs[name], spec, classes)])
+        return reduced
+
+    def _write(self, relative_path: str, content: bytes) -> None:
+        assert self._save is not None
+        file = self._save if self._is_one_file else self._save / relative_path
+        suffix = Path(relative_path).suffix
+        if file.suffix.lower() != suffix:
+            file = file.with_name(file.name + suffix)
+            note(f"the result is a {suffix} file, and is written to {file}")
+        if file.resolve() in self._input_paths:
+            raise DataError(f"--save: the result would overwrite the input {file}; choose another folder")
+        try:
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_bytes(content)
+        except OSError as error:
+            raise DataError(f"{file}: {error.strerror}") from error

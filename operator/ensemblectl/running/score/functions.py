@@ -32,9 +32,9 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.programs.functions.layout import LAYOUT_FILE, EnsembleLayout
 from ensemble_runtime.server.shm.transform_link import EXIT_SECONDS
 from ensemblectl.clients.gateway.files import to_object_array
+from ensemblectl.clients.gateway.function_calls import Outcome, RecordClient, dump_records
 from ensemblectl.clients.gateway.inference import ITEM_NUMBER, InferenceResult
 from ensemblectl.clients.gateway.record_results import JsonResults, name_result
-from ensemblectl.clients.gateway.records import Outcome, RecordClient, dump_records
 from ensemblectl.clients.gateway.server import ServedModel
 from ensemblectl.clients.host.client import start_subcommand
 from ensemblectl.data.item_rows import describe_chain
@@ -55,7 +55,7 @@ Rows = Sequence[Any] | Mapping[str, NDArray[Any]]
 
 
 @dataclass(frozen=True)
-class CallOutcome:
+class ScoredRows:
     """The results of some rows in their order, or else the reason why they have none."""
 
     rows: slice
@@ -113,7 +113,7 @@ class Runner(Protocol):
     threads: int
     takes_columns: bool
 
-    def run(self, rows: Rows, count: int) -> Sequence[CallOutcome]:
+    def run(self, rows: Rows, count: int) -> Sequence[ScoredRows]:
         """Pass each of so many rows to the functions once, and return outcomes that cover them in order."""
 
 
@@ -132,7 +132,7 @@ class ServerRunner:
             self.threads = 1
             self._connections = 1
 
-    def run(self, rows: Rows, count: int) -> Sequence[CallOutcome]:
+    def run(self, rows: Rows, count: int) -> Sequence[ScoredRows]:
         """See `Runner.run`."""
         assert isinstance(rows, Sequence)
         texts = dump_records(rows, self._model)
@@ -142,9 +142,9 @@ class ServerRunner:
         def keep_outcome(part: slice, outcome: Outcome) -> None:
             if isinstance(outcome, ServerRefusedError):
                 reason = ITEM_NUMBER.sub("0", str(outcome)).replace(" item 0: ", " ", 1)
-                outcomes[part.start] = CallOutcome(part, reason=reason)
+                outcomes[part.start] = ScoredRows(part, reason=reason)
             else:
-                outcomes[part.start] = CallOutcome(part, [outcome])
+                outcomes[part.start] = ScoredRows(part, [outcome])
 
         connections = max(_MIN_CONNECTIONS, len(parts) // _REQUESTS_PER_CONNECTION)
         self._client.send(texts, parts, min(connections, self._connections), keep_outcome)
@@ -188,7 +188,7 @@ class DirectRunner:
         except (EOFError, ConnectionError):
             return False
 
-    def run(self, rows: Rows, count: int) -> Sequence[CallOutcome]:
+    def run(self, rows: Rows, count: int) -> Sequence[ScoredRows]:
         """See `Runner.run`."""
         assert self._connection is not None
         content = dict(rows) if isinstance(rows, Mapping) else f"[{','.join(dump_records(rows, self._model))}]"
@@ -200,8 +200,8 @@ class DirectRunner:
                 raise DataError("the function's process has ended, and cannot be started again") from None
             reply = FrameFailure("the function has crashed its process")
         if isinstance(reply, FrameFailure):
-            return [CallOutcome(slice(0, count), reason=reply.reason)]
-        return [CallOutcome(slice(0, count), list(map(self._decode_result, reply)))]
+            return [ScoredRows(slice(0, count), reason=reply.reason)]
+        return [ScoredRows(slice(0, count), list(map(self._decode_result, reply)))]
 
     def _decode_result(self, result: Mapping[str, NDArray[Any]] | bytes) -> InferenceResult:
         if isinstance(result, bytes):

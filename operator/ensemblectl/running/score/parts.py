@@ -49,7 +49,7 @@ class OutputMismatchError(DataError):
     """The output folder holds files of another run."""
 
 
-class Shard(NamedTuple):
+class UnitShard(NamedTuple):
     """The share of one process: the units whose index is `number` modulo `shards`."""
 
     number: int
@@ -145,7 +145,7 @@ class Part:
 class PartStore:
     """The output folder of a run, which any number of processes may share."""
 
-    def __init__(self, out: str, dataset: Dataset, suffix: str, shard: Shard | None) -> None:
+    def __init__(self, out: str, dataset: Dataset, suffix: str, shard: UnitShard | None) -> None:
         self._filesystem, self._root = resolve_filesystem(out)
         self.out = out
         self._dataset = dataset
@@ -163,7 +163,7 @@ class PartStore:
         dataset: Dataset,
         identity: Mapping[str, Any],
         suffix: str = ".parquet",
-        shard: Shard | None = None,
+        shard: UnitShard | None = None,
         is_compatible: Callable[[IO[bytes]], bool] = lambda _: True,
     ) -> Self:
         """Start or resume a run. `identity` holds everything but the inputs that determines the results, as JSON.

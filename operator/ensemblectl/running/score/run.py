@@ -1,11 +1,17 @@
-"""Scores a dataset on this machine: opens the output folder, starts the ensemble, and runs the pending units."""
+"""Scores a dataset on this machine: opens the output folder, starts the ensemble, and runs the pending units.
+
+A run may be stopped at any time, and resumes from the output folder. A record of saved functions must not run twice, so
+the first signal lets the running records end.
+"""
 
 from __future__ import annotations
 
 import math
+import os
+import signal
 import time
-from collections.abc import Callable, Sequence
-from contextlib import closing, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from functools import partial
@@ -23,7 +29,7 @@ from ensemble_runtime.errors import DataError, EnsembleError
 from ensemble_runtime.migrations.scores import has_id_types
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.clients.gateway.explanations import require_explanations
-from ensemblectl.clients.gateway.records import RecordClient
+from ensemblectl.clients.gateway.function_calls import RecordClient
 from ensemblectl.clients.gateway.server import ServedModel, describe_model
 from ensemblectl.clients.gateway.unknown_categories import describe_unknown_categories
 from ensemblectl.clients.host.pool import HOSTS
@@ -34,15 +40,14 @@ from ensemblectl.data.items import has_path_column, list_items
 from ensemblectl.running.local.measured_plans import stable_hash
 from ensemblectl.running.local.offline_plans import OfflinePlan, plan_known_job, plan_single_records
 from ensemblectl.running.local.private_server import OfflineServer, read_offline_manifest
-from ensemblectl.running.local.serving import raise_on_sigterm
+from ensemblectl.running.local.serving import Terminated, raise_on_sigterm
 from ensemblectl.running.score.dataset import Dataset, list_dataset, split_items, split_path_tables
 from ensemblectl.running.score.functions import DirectRunner, FunctionTraits, ServerRunner, read_traits
 from ensemblectl.running.score.options import ScoreOptions
-from ensemblectl.running.score.parts import PartStore, Shard
-from ensemblectl.running.score.pipeline import Pipeline
-from ensemblectl.running.score.records import RecordStream
-from ensemblectl.running.score.stopping import defer_stop_signals
+from ensemblectl.running.score.parts import PartStore, UnitShard
+from ensemblectl.running.score.record_stream import RecordStream
 from ensemblectl.running.score.streaming import UnitStream
+from ensemblectl.running.score.tensor_stream import TensorStream
 from ensemblectl.running.score.writer import reject_name_clashes
 from ensemblectl.util.choices import ScoreFormat
 from ensemblectl.util.manifests.files import read_manifest
@@ -51,10 +56,20 @@ from ensemblectl.util.messages import note, progress, warn
 _VALUE_BYTES, _MIN_ROW_BYTES = 4, 64
 """The assumed sizes in a text file."""
 _ROWS_PER_EXPLANATION = 1000
+_EXCEPTIONS: dict[int, type[BaseException]] = {signal.SIGINT: KeyboardInterrupt, signal.SIGTERM: Terminated}
+_ECHO_SECONDS = 1.0
+"""Programs such as `timeout` send each signal both to the process and to its group."""
+_MESSAGE = b"stopping after the running rows; repeat the signal to stop at once\n"
 
 
 def score_dataset(
-    file: Path, data: Sequence[str], out: str, *, options: ScoreOptions, profiles: Sequence[Path], shard: Shard | None
+    file: Path,
+    data: Sequence[str],
+    out: str,
+    *,
+    options: ScoreOptions,
+    profiles: Sequence[Path],
+    shard: UnitShard | None,
 ) -> dict[str, Any]:
     """Score the rows that `out` lacks, and return a summary as plain data.
 
@@ -113,7 +128,7 @@ class _Run:
         if not (has_tables and self.options.explain is None and can_send_records(self.dataset.sources, model)):
             with closing(self._start_server(plan_known_job)) as server:
                 arguments = (server, self.dataset, self.store, self.options, self.ids)
-                self._run_stream(Pipeline(*arguments, traits))
+                self._run_stream(TensorStream(*arguments, traits))
             return
 
         reject_name_clashes(self.options.ids, model.outputs)
@@ -153,7 +168,7 @@ class _Run:
 
     def _run_stream(self, stream: UnitStream) -> None:
         started = time.monotonic()
-        with defer_stop_signals(stream.stop) if stream.keeps_rows else nullcontext():
+        with _defer_stop_signals(stream.stop) if stream.keeps_rows else nullcontext():
             _run_with_progress(stream, self._weigh_pending_units())
         self._seconds += time.monotonic() - started
         self._rows += stream.rows
@@ -264,3 +279,28 @@ def _run_with_progress(pipeline: UnitStream, total: int) -> None:
     unknown_categories = describe_unknown_categories(pipeline.unknown_categories)
     if unknown_categories:
         warn(unknown_categories)
+
+
+@contextmanager
+def _defer_stop_signals(stop: Callable[[], None]) -> Iterator[None]:
+    """Call `stop` on SIGINT or SIGTERM, and raise the signal's exception after the block, or on a second signal."""
+    received: list[tuple[int, float]] = []
+
+    def handle(number: int, _: object) -> None:
+        if not received:
+            received.append((number, time.monotonic()))
+            stop()
+            os.write(2, _MESSAGE)  # a logger may hold its lock
+        elif time.monotonic() - received[0][1] > _ECHO_SECONDS:
+            raise _EXCEPTIONS[number]
+
+    # A shell makes its background jobs ignore SIGINT.
+    numbers = [number for number in _EXCEPTIONS if signal.getsignal(number) is not signal.SIG_IGN]
+    handlers = {number: signal.signal(number, handle) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+    if received:
+        raise _EXCEPTIONS[received[0][0]]

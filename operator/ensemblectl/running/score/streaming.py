@@ -9,13 +9,15 @@ has to stop, it starts no further batch and waits for the running ones, so those
 
 from __future__ import annotations
 
+import shutil
+import tempfile
 import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import groupby
@@ -24,14 +26,15 @@ from typing import Any
 
 import pyarrow
 
+from ensemble_runtime.data.tables.parsing import Warn
 from ensemble_runtime.errors import DataError
 from ensemblectl.clients.gateway.unknown_categories import UnknownCategories
 from ensemblectl.data.ids import IdSchema
 from ensemblectl.running.score.dataset import Dataset, RowError, WorkUnit, count_rows, to_unicode
 from ensemblectl.running.score.options import ScoreOptions
-from ensemblectl.running.score.parts import PartStore
-from ensemblectl.running.score.segments import UnitWriter
-from ensemblectl.running.score.writer import Outputs
+from ensemblectl.running.score.parts import PartStore, Segment
+from ensemblectl.running.score.writer import Outputs, PartWriter
+from ensemblectl.util.choices import ScoreFormat
 from ensemblectl.util.messages import note
 
 _POLL_SECONDS = 0.25
@@ -43,7 +46,7 @@ _SLOW_ROWS_PER_SECOND = 10_000
 
 
 @dataclass
-class BatchResult:
+class ScoredBatch:
     """The keys and outputs of each run of good rows in a batch, and its bad rows."""
 
     scored: list[tuple[Mapping[str, Any], Outputs]] = field(default_factory=list)
@@ -57,8 +60,8 @@ class BatchResult:
     ends_unit: bool = False
 
 
-Job = Callable[[], BatchResult]
-_Window = deque[tuple[WorkUnit, Future[BatchResult]]]
+Job = Callable[[], ScoredBatch]
+_Window = deque[tuple[WorkUnit, Future[ScoredBatch]]]
 
 
 class UnitStream(ABC):
@@ -126,7 +129,7 @@ class UnitStream(ABC):
         if self.is_stopping:
             self._check_error_count()
 
-    def _write_unit(self, unit: WorkUnit, results: Iterator[BatchResult]) -> Iterator[float]:
+    def _write_unit(self, unit: WorkUnit, results: Iterator[ScoredBatch]) -> Iterator[float]:
         """Write a unit's results, commit it if they are complete, and yield its finished fraction after each."""
         segments = self._segments.get(unit.index, [])
         total = unit.rows
@@ -157,7 +160,7 @@ class UnitStream(ABC):
                 yield min(1.0, writer.rows_read / total) if total else 0.0
             writer.save_segment()
 
-    def _save_on_failure(self, results: Iterator[BatchResult], writer: UnitWriter) -> Iterator[BatchResult]:
+    def _save_on_failure(self, results: Iterator[ScoredBatch], writer: UnitWriter) -> Iterator[ScoredBatch]:
         while True:
             try:
                 result = next(results, None)
@@ -169,7 +172,7 @@ class UnitStream(ABC):
                 return
             yield result
 
-    def _score_units(self, pool: ThreadPoolExecutor) -> Iterator[tuple[WorkUnit, BatchResult]]:
+    def _score_units(self, pool: ThreadPoolExecutor) -> Iterator[tuple[WorkUnit, ScoredBatch]]:
         """Yield the batches' results in order, and keep the pool busy with later ones, also of later units."""
         window: _Window = deque()
         for unit, job in self._list_all_jobs():
@@ -186,9 +189,9 @@ class UnitStream(ABC):
             segments = self._segments.get(unit.index)
             for job in self._list_jobs(unit, segments[-1].end if segments else 0):
                 yield unit, job
-            yield unit, partial(BatchResult, ends_unit=True)
+            yield unit, partial(ScoredBatch, ends_unit=True)
 
-    def _poll_oldest(self, window: _Window) -> Iterator[tuple[WorkUnit, BatchResult]]:
+    def _poll_oldest(self, window: _Window) -> Iterator[tuple[WorkUnit, ScoredBatch]]:
         """Yield the oldest result, or an empty one if that takes long."""
         # The pool starts the jobs in order, so this leaves no gap.
         while self.is_stopping and window and window[-1][1].cancel():
@@ -199,7 +202,7 @@ class UnitStream(ABC):
         if wait([future], _POLL_SECONDS).done:
             yield unit, window.popleft()[1].result()
         else:
-            yield unit, BatchResult()
+            yield unit, ScoredBatch()
 
     def _number_rows(self, rows: Sequence[int] | Any, name: str) -> dict[str, Any]:
         """Return the keys of a run without ids."""
@@ -207,7 +210,7 @@ class UnitStream(ABC):
             return {"row": rows}
         return {"file": pyarrow.repeat(pyarrow.scalar(to_unicode(name)), len(rows)), "row": rows}
 
-    def _add_error(self, result: BatchResult, error: RowError) -> None:
+    def _add_error(self, result: ScoredBatch, error: RowError) -> None:
         result.errors.append(error)
         with self._lock:
             self._errors += 1
@@ -228,3 +231,82 @@ class UnitStream(ABC):
                 f"more than {self._options.max_errors} rows are bad{example}; "
                 "to continue, run again with a higher --max-errors"
             )
+
+
+class UnitWriter:
+    """Appends results to the stored segments of a unit.
+
+    Attributes:
+        rows_read: The good and the bad rows so far, including those of the segments.
+    """
+
+    def __init__(
+        self, store: PartStore, unit: WorkUnit, segments: Sequence[Segment], format: ScoreFormat, warn: Warn
+    ) -> None:
+        self._store = store
+        self._unit = unit
+        self._segments = list(segments)
+        self._format = format
+        self._warn = warn
+        self._files: dict[str, str] = {}
+        self.rows_read = self._count_stored_rows()
+        self._begin_segment()
+
+    def _count_stored_rows(self) -> int:
+        return self._segments[-1].end if self._segments else 0
+
+    def _begin_segment(self) -> None:
+        self._errors: list[RowError] = []
+        self._part = self._store.begin(self._unit)
+        self._writing = ExitStack()
+        self._writer = self._writing.enter_context(PartWriter(self._part.file, self._format, self._warn))
+
+    def write(
+        self,
+        scored: Sequence[tuple[Mapping[str, Any], Outputs]],
+        errors: Sequence[RowError],
+        rows_read: int,
+        files: Mapping[str, str],
+    ) -> None:
+        """Append the content of a `ScoredBatch`."""
+        for keys, outputs in scored:
+            self._writer.write(keys, outputs)
+        self._errors += errors
+        self._files |= files
+        self.rows_read += rows_read
+
+    def save_segment(self) -> None:
+        """Store the rows since the latest segment, if there are any."""
+        first = self._count_stored_rows()
+        if self.rows_read == first:
+            return
+        self._writing.close()
+        with self._part.file as file:
+            self._segments.append(self._store.write_segment(self._unit, first, file, self._writer.rows, self._errors))
+        self._begin_segment()
+
+    def commit(self) -> None:
+        """Publish the part with all rows, and remove its segments."""
+        if self._segments:
+            self._join_segments()
+        self._writing.close()
+        errors = sorted(self._errors, key=lambda error: error.row or 0)
+        self._part.commit(self._writer.rows, errors, self.rows_read, self._files)
+        self._store.remove_segments(self._segments)
+
+    def _join_segments(self) -> None:
+        self.save_segment()
+        for segment in self._segments:
+            with tempfile.TemporaryFile() as content:
+                with self._store.open_segment(segment) as (errors, stream):
+                    shutil.copyfileobj(stream, content)
+                self._errors += errors
+                content.seek(0)
+                if segment.rows:
+                    self._writer.append_part(content, segment.rows)
+
+    def close(self) -> None:
+        """Discard the rows that have not been stored."""
+        with self._part:
+            self._writer.discard()
+            self._writing.close()

@@ -16,7 +16,7 @@ from ensemble_runtime.config.verification import list_compactable_outputs
 from ensemble_runtime.programs.functions.pickled.member import concatenate
 from ensemble_runtime.programs.transforms.base import slice_rows
 from ensemble_runtime.programs.verification.digests import hash_ensemble, hash_members, hash_rule, hash_transforms
-from ensemblectl.checking.verify.samples import MAX_WHOLE_BYTES, TARGET_BYTES, count_batch_bytes
+from ensemblectl.checking.verify.stored.samples import MAX_WHOLE_BYTES, TARGET_BYTES, count_batch_bytes
 from ensemblectl.saving.observing.cases import StoredCases
 
 _ROWS = 64

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemblectl.importing.init.generate import ImageOptions
+from ensemblectl.importing.init.generate import ImageInputOptions
 from ensemblectl.util.choices import Normalization
 from support.yolo.local import generate_spec, load_ensemble
 from support.yolo.red_box import SCORE, draw_red_box, save_detector
@@ -34,7 +34,7 @@ def test_members_of_different_sizes_return_one_box_in_the_photo(tmp_path: Path) 
 
 def test_single_member_keeps_its_overlapping_boxes(tmp_path: Path) -> None:
     file = save_detector(tmp_path / "best.onnx", (64, 64))
-    spec = generate_spec(tmp_path, file, images=ImageOptions(-1, Normalization.SHARES))
+    spec = generate_spec(tmp_path, file, images=ImageInputOptions(-1, Normalization.SHARES))
     assert [transform.type for transform in spec.transforms] == ["Photo", "Letterbox"]
     assert (spec.combination.rule, spec.combination.iou_threshold) == ("NMS", 1)
 

@@ -18,7 +18,7 @@ from ensemble_runtime.errors import VerificationError
 from ensemblectl.checking.verify.commands import PhotoFiles
 from ensemblectl.checking.verify.references.libraries.base import ReferenceFailedError
 from ensemblectl.checking.verify.references.photos import open_photo_reference
-from ensemblectl.importing.init.generate import ImageOptions
+from ensemblectl.importing.init.generate import ImageInputOptions
 from support.fixed_profiles import pin_plan
 from support.yolo.local import generate_spec
 from support.yolo.models import provide_exports, provide_folds, provide_python
@@ -115,7 +115,7 @@ def test_every_kind_of_export_is_verified(tmp_path: Path, files: list[str]) -> N
 @pytest.mark.slow
 def test_classifier_of_a_fixed_size_is_verified(tmp_path: Path) -> None:
     exports = provide_exports()
-    generate_spec(tmp_path, exports / "classify0.onnx", images=ImageOptions(100, None))
+    generate_spec(tmp_path, exports / "classify0.onnx", images=ImageInputOptions(100, None))
     (tmp_path / "photos").mkdir()
     Image.open(exports / "photos/640x480.jpg").resize((100, 100)).save(tmp_path / "photos/a.png")
     assert verify(tmp_path, tmp_path / "photos")["classify0"]["result"] == "match"

@@ -24,7 +24,7 @@ from ensemble_runtime.errors import EnsembleError, UnverifiedError, Verification
 from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
 from ensemble_runtime.programs.verification.transforms import check_transforms
 from ensemblectl.cli.main import app
-from ensemblectl.running.local.transform_profiling import _measure_transforms
+from ensemblectl.running.local.profiling import _measure_transforms
 from ensemblectl.saving.checking import remedies
 from ensemblectl.saving.checking.check import ServerCheck, TooManyFlipsError, verify_in_new_process
 from ensemblectl.util.manifests.files import read_manifest

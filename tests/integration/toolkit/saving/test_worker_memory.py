@@ -12,7 +12,7 @@ from ensemble_operator.planner import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import MIB, build_table
 from ensemble_runtime.config import DeviceKind
-from ensemblectl.running.local.transform_profiling import _measure_transforms
+from ensemblectl.running.local.profiling import _measure_transforms
 from ensemblectl.util.manifests.files import read_manifest
 from support.saving import make_tokenizer, post_record, serve
 

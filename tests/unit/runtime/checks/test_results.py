@@ -7,7 +7,7 @@ import pytest
 
 from ensemble_runtime.checks.results import PairedValues, find_decoding_mismatches, find_feature_mismatches
 from ensemble_runtime.checks.tolerances import FP32, TABULAR
-from ensemblectl.checking.verify.flips import judge_flips
+from ensemblectl.checking.verify.stored.saved import judge_flips
 
 RECORDS = range(1000)
 

@@ -17,7 +17,7 @@ from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import DataError
 from ensemblectl.clients.gateway.connection import connect
 from ensemblectl.clients.gateway.inference import decode_response, encode_request, predict, split_rows, validate_inputs
-from ensemblectl.clients.gateway.load_generator import Load, generate_load, random_rows
+from ensemblectl.clients.gateway.load_generator import LoadOptions, generate_load, random_rows
 from ensemblectl.clients.gateway.server import ServedModel, TensorMetadata, discover_model, is_ready
 from ensemblectl.data.files import read_rows
 from ensemblectl.errors import ServerRefusedError, ServerUnreachableError
@@ -101,7 +101,7 @@ def test_server_error_message_is_reported(fake: Fake) -> None:
     with pytest.raises(ServerRefusedError, match="500 member cnn failed"):
         predict(discover_model(fake.url), {"x": np.ones((3, 4))}, rows_per_request=1, parameters={})
     with pytest.raises(ServerRefusedError, match="500 member cnn failed"):
-        generate_load(discover_model(fake.url), Load(2, 1, 0.2))
+        generate_load(discover_model(fake.url), LoadOptions(2, 1, 0.2))
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b"{}", b'{"outputs": [{"name": "y"}]}', b"\xff"])
@@ -114,7 +114,7 @@ def test_malformed_response_is_rejected(fake: Fake, body: bytes) -> None:
 def test_load_test_counts_only_the_measurement_window(fake: Fake, monkeypatch: pytest.MonkeyPatch) -> None:
     use_response_clock(monkeypatch)
     fake.rejections = 1
-    result = generate_load(discover_model(fake.url), Load(connections=2, rows=3, seconds=0.5))
+    result = generate_load(discover_model(fake.url), LoadOptions(connections=2, rows=3, seconds=0.5))
     assert result.requests == 0.5 * RESPONSES_PER_SECOND < len(fake.rows_seen)
     assert set(fake.rows_seen) == {3}
     assert len(fake.tensors_seen) == 8  # a cascade needs varied rows
@@ -323,5 +323,5 @@ def test_bench_suggests_data_if_synthetic_rows_fail(fake: Fake, monkeypatch: pyt
     monkeypatch.setattr("ensemblectl.running.local.benchmark.note", notes.append)
     fake.fail_with = (500, b'{"error": "no such customer"}')
     with pytest.raises(ServerRefusedError, match="no such customer"):
-        benchmark_server(discover_model(fake.url), Load(1, 1, 0.2))
+        benchmark_server(discover_model(fake.url), LoadOptions(1, 1, 0.2))
     assert "--data" in notes[0]

@@ -17,7 +17,7 @@ from ensemble_runtime.commands.doctor.builtin_ensemble import write_ensemble
 from ensemble_runtime.commands.messages.profiling import BuiltinEnsemble, BuiltinEnsembleRequest
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.config.gpu_support import Finding
-from ensemblectl.clients.gateway.load_generator import Load
+from ensemblectl.clients.gateway.load_generator import LoadOptions
 from ensemblectl.clients.gateway.server import get_json
 from ensemblectl.cluster.doctor import serving
 from ensemblectl.running.local.offline_plans import plan_declared_batches
@@ -33,7 +33,7 @@ ONNX_WORKS = [Finding(f"ONNX Runtime on {GPU}", "ok", "computed a convolution")]
 
 @pytest.fixture(autouse=True)
 def _short_load(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serving, "_LOAD", Load(connections=1, rows=16, seconds=0.5))
+    monkeypatch.setattr(serving, "_LOAD", LoadOptions(connections=1, rows=16, seconds=0.5))
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import logging
 import queue
 from logging.handlers import QueueHandler
 
-from ensemblectl.cli.progress_log import ProgressLog
+from ensemblectl.cli.output import ProgressLog
 from ensemblectl.util.messages import logger, progress, summarize_messages
 
 

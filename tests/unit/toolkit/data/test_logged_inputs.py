@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemblectl.clients.gateway.server import describe_model
-from ensemblectl.data.logged_inputs import convert_logged_inputs, find_rows_with_inputs
+from ensemblectl.data.prediction_log import convert_logged_inputs, find_rows_with_inputs
 from support.sample_plans import make_ensemble
 
 

@@ -21,11 +21,11 @@ from ensemble_runtime.data.tables.table_schema import TableSchema
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.server.gateway.errors import RequestError
 from ensemble_runtime.server.gateway.protocol.layouts import CsvBodyReader
-from ensemblectl.checking.verify.commands import DataFile
+from ensemblectl.checking.verify.commands import RowsFile
 from ensemblectl.checking.verify.references.libraries.frames import restore_strings
 from ensemblectl.checking.verify.references.user_files import read_user_rows
 from ensemblectl.data.files import TextFormat, find_sources, read_selected, read_typed_rows
-from ensemblectl.data.records import read_records
+from ensemblectl.data.function_records import read_records
 from ensemblectl.data.sources import Source, read_batches, resolve_schema
 from ensemblectl.saving.reading.records.data_files import read_data
 
@@ -103,7 +103,7 @@ def read_for_score(file):
 
 
 def read_for_verify(file):
-    rows = read_user_rows(DataFile(path=file, row_count=len(RECORDS), rows=()), INPUTS)
+    rows = read_user_rows(RowsFile(path=file, row_count=len(RECORDS), rows=()), INPUTS)
     return restore_strings(rows, rows.find_columns(NAMES), set(TABLE["postcode"]))
 
 

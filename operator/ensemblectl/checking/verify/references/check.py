@@ -1,22 +1,29 @@
-"""`ensemble-runtime verify`: runs each member in its library, and compares the result with the served one."""
+"""`ensemble-runtime verify`: runs each member in its library, and compares the result with the served one.
+
+The server reads a model's file and the user's rows with its own code, so only the library can show a mistake in that.
+The library therefore gets the model's folder and the user's file as a notebook would. Labels are compared too, because
+a library's `predict` does not always return the most probable class.
+"""
 
 from __future__ import annotations
 
 import tempfile
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
+from urllib.parse import unquote, urlsplit
 
 import numpy as np
 
 from ensemble_runtime.checks.comparison import Comparison
-from ensemble_runtime.checks.differences import summarize_differences
+from ensemble_runtime.checks.differences import ValuePair, summarize_differences
+from ensemble_runtime.checks.tolerances import Tolerance
 from ensemble_runtime.config import Member, ModelFormat, ModelSource, OutputKind, TensorSpec
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.data.storage.cache import fetch
+from ensemble_runtime.data.storage.cache import MAX_MODEL_BYTES, fetch
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.models.backends.registry import get_backend, read_signature
 from ensemble_runtime.models.backends.trees.backend import TabularBackend
@@ -32,8 +39,6 @@ from ensemblectl.checking.verify.commands import (
 )
 from ensemblectl.checking.verify.references.alignment import Alignment
 from ensemblectl.checking.verify.references.diagnosis import Mismatch, find_cause
-from ensemblectl.checking.verify.references.folders import fetch_folder
-from ensemblectl.checking.verify.references.labels import LibraryLabels
 from ensemblectl.checking.verify.references.libraries.base import (
     Array,
     NoReferenceError,
@@ -50,6 +55,7 @@ from ensemblectl.checking.verify.references.libraries.tables import open_table_r
 from ensemblectl.checking.verify.references.photos import open_photo_reference, restore_boxes
 from ensemblectl.checking.verify.references.threads import compare_on_either_thread_count
 from ensemblectl.checking.verify.references.user_files import read_user_rows
+from ensemblectl.importing.describe.sibling_files import SiblingFiles
 from ensemblectl.util.hooks import load_hooks
 
 OpenReference = Callable[[Subject, UserRows], Reference]
@@ -67,6 +73,7 @@ _REFERENCES: dict[tuple[str, str | None], OpenReference] = {
 }
 """The references, by the formats of a member's model and of its `prepare`."""
 _OWN_THRESHOLD = "the model's `predict` has its own decision rule; if that is a threshold, set the label's `threshold`"
+_MAX_JSON_BYTES = 2**28
 
 
 def check_members(request: LibraryCheckRequest, cache: Path) -> Iterator[MemberCheck]:
@@ -338,3 +345,64 @@ class _Checker:
                 findings.causes.append(
                     _OWN_THRESHOLD if own_decisions else "the output's `classes` are not the model's"
                 )
+
+
+def fetch_folder(cache: Path, cleanup: ExitStack, uri: str, names: Iterable[str]) -> Path:
+    """Return the folder of a local file, or one with the named files beside a remote one, which `cleanup` removes.
+
+    Raises:
+        ReferenceFailedError: A file with settings may exist, but cannot be read.
+    """
+    address = urlsplit(uri)
+    if address.scheme == "file":
+        return Path(unquote(address.netloc + address.path)).parent
+    folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="ensemble-reference-")))
+    siblings = SiblingFiles(uri, cache)
+    for name in names:
+        sibling = siblings.fetch(name, _MAX_JSON_BYTES if name.endswith(".json") else MAX_MODEL_BYTES)
+        if sibling is not None:
+            _, file = sibling
+            cleanup.callback(file.release)
+            (folder / name).symlink_to(file.path.absolute())
+        elif name.endswith("config.json") and name in siblings.unread:
+            raise ReferenceFailedError(f"cannot read the {name} beside the model: {siblings.unread[name]}")
+    return folder
+
+
+@dataclass(frozen=True)
+class LibraryLabels:
+    """The labels of a classifier, with its classes in the order of the served output."""
+
+    rows: Array
+    probabilities: ValuePair
+    classes: Sequence[str]
+    predicted: Array | None
+    """The class indices from the library's `predict`, if it has one."""
+
+    def count_own_decisions(self) -> int:
+        """Return how often `predict` does not return a most probable class, as with a tuned threshold."""
+        if self.predicted is None:
+            return 0
+        expected = self.probabilities.expected
+        return int((expected[np.arange(len(expected)), self.predicted] < expected.max(axis=1)).sum())
+
+    def compare(self, output: str, served: Array) -> Comparison:
+        """Compare a label output. Rows whose class the comparison of the probabilities has judged are left out."""
+        scores = self.probabilities.expected
+        is_decided = ~self.probabilities.find_class_changes() & ~np.isnan(scores).any(axis=1)
+        if self.probabilities.class_axis is None:
+            expected = scores > 0.5
+        else:
+            is_decided &= (scores == scores.max(axis=1, keepdims=True)).sum(axis=1) == 1
+            expected = self._name_classes(scores.argmax(axis=1) if self.predicted is None else self.predicted, served)
+        values = ValuePair(expected[is_decided], served.reshape(expected.shape)[is_decided])
+        return summarize_differences(output, values, self.rows[is_decided], Tolerance(0.0))
+
+    def _name_classes(self, indices: Array, served: Array) -> Array:
+        if len(self.classes) != self.probabilities.expected.shape[1]:
+            return indices
+        names: Array = np.array(self.classes)[indices]
+        if served.dtype.kind in "OSU":
+            return names
+        are_integers = all(name.removeprefix("-").isdecimal() for name in self.classes)
+        return names.astype(np.float64) if are_integers else indices

@@ -20,7 +20,7 @@ from ensemble_runtime.data.tables.csv_tables import CsvReader
 from ensemble_runtime.data.tables.parsing import NULL_WORDS, ignore_warning, parse_column
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.npz import load_numpy_file
-from ensemblectl.checking.verify.commands import DataFile
+from ensemblectl.checking.verify.commands import RowsFile
 from ensemblectl.checking.verify.references.libraries.base import Array, NoReferenceError, ReferenceFailedError
 from ensemblectl.checking.verify.references.libraries.rows import UserRows, make_array_rows
 from ensemblectl.data.readers.json_layouts import extract_records
@@ -31,7 +31,7 @@ from ensemblectl.data.readers.values import fill_gaps
 _REMEDY = "pass a plain CSV or Parquet file"
 
 
-def read_user_rows(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
+def read_user_rows(file: RowsFile, inputs: Sequence[TensorSpec]) -> UserRows:
     """Read a file.
 
     Raises:
@@ -54,7 +54,7 @@ def read_user_rows(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
     return rows
 
 
-def _read(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
+def _read(file: RowsFile, inputs: Sequence[TensorSpec]) -> UserRows:
     if file.path.is_dir():
         raise NoReferenceError("folders cannot be read independently of the server")
     with file.path.open("rb") as stream:
@@ -75,13 +75,13 @@ def _read(file: DataFile, inputs: Sequence[TensorSpec]) -> UserRows:
     return UserRows(file, pandas.DataFrame(records).rename(columns=str))
 
 
-def _read_numpy(file: DataFile, stream: IO[bytes], inputs: Sequence[TensorSpec]) -> UserRows:
+def _read_numpy(file: RowsFile, stream: IO[bytes], inputs: Sequence[TensorSpec]) -> UserRows:
     loaded = load_numpy_file(stream)
     arrays = {inputs[0].name: loaded} if isinstance(loaded, np.ndarray) else dict(loaded)
     return make_array_rows(file, arrays, inputs)
 
 
-def _read_csv(file: DataFile, lines: Iterator[str], inputs: Sequence[TensorSpec]) -> UserRows:
+def _read_csv(file: RowsFile, lines: Iterator[str], inputs: Sequence[TensorSpec]) -> UserRows:
     """Have pandas choose the types and the missing values, from the table as a plain CSV file would hold it."""
     import pandas
 

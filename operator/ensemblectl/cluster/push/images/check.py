@@ -1,17 +1,20 @@
 """Runs an ensemble's stored check inside its own image, on CPUs.
 
-The files arrive on standard input. A mount would not be readable for the pod's user, nor exist for a remote daemon.
+A fault of the image would otherwise first show in a pod. So the container has the restrictions of a pod, and no
+network. The files arrive on standard input: a mount would not be readable for the pod's user, nor exist for a remote
+daemon.
 """
 
 from __future__ import annotations
 
 import copy
 import io
+import os
 import re
 import subprocess
 import tarfile
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import IO
 
@@ -21,12 +24,12 @@ from ensemble_operator.api.contradiction import Path as FieldPath
 from ensemble_operator.api.document import spell
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.manifests.objects import Object
+from ensemble_operator.manifests.settings import USER
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import ManifestError, VerificationError
 from ensemble_runtime.util.filesystems import storage_errors
 from ensemblectl.cluster.push.cluster_manifest import CREDENTIAL_FILES, format_documents, get_field
 from ensemblectl.cluster.push.files import Bundle, find_sources
-from ensemblectl.cluster.push.images.containers import TIMEOUT_EXIT_CODE, TIMEOUT_SECONDS, run_in_image
 from ensemblectl.util.choices import ImageBuilder
 from ensemblectl.util.messages import format_names, note, warn
 
@@ -45,6 +48,20 @@ _DIAGNOSES = {
     r"name resolution|Network is unreachable": "the ensemble needs the network; load what it downloads before `save`",
 }
 """The cause and the remedy, by a pattern of the log. The first match counts."""
+TIMEOUT_SECONDS = 1800
+TIMEOUT_EXIT_CODE = 124
+
+_SHARED_MEMORY = "--shm-size=64g"
+"""Only the pages in use take memory. The default of 64 MiB is too small for an arena."""
+_WORLD_WRITABLE_FOLDERS = ("/var/tmp", "/run/lock")  # noqa: S108  # in the container
+_POD_OPTIONS = (
+    f"--user={USER}:{USER}",
+    "--network=none",
+    "--cap-drop=ALL",
+    "--env=HOME=/tmp",
+    "--env=USER=ensembles",
+    "--env=NVIDIA_VISIBLE_DEVICES=void",
+)
 
 
 class CheckReport(BaseModel):
@@ -164,3 +181,41 @@ def diagnose(finished: subprocess.CompletedProcess[str]) -> str:
             return diagnosis.format(*match.groups())
     cause = finished.stderr.strip().rpartition("\n")[2] or f"the check exited with {finished.returncode}"
     return f"{cause}; if `ensemblectl verify` passes here, pin the packages that differ in `trainedWith`"
+
+
+def run_in_image(
+    builder: ImageBuilder, image: str, platform: str, command: Sequence[str], stdin: IO[bytes] | None = None
+) -> subprocess.CompletedProcess[str]:
+    """Run a command in a new container of a local image, and remove the container."""
+    # The limit applies inside, because a container outlives a client that is killed.
+    limited = ["--kill-after=10", str(TIMEOUT_SECONDS), *command]
+    if builder is ImageBuilder.BUILDAH:
+        return _run_with_buildah(image, ["timeout", *limited], stdin)
+
+    options = ["--rm", "--interactive", "--read-only", "--security-opt=no-new-privileges", f"--platform={platform}"]
+    options += ["--tmpfs=/tmp:rw,exec,mode=1777", _SHARED_MEMORY]
+    if builder is ImageBuilder.PODMAN:  # it would mount a writable one; --read-only-tmpfs=false also affects /dev/shm
+        options.append("--tmpfs=/var/tmp:ro")
+    return _run([builder, "run", *_POD_OPTIONS, *options, "--entrypoint=timeout", image, *limited], stdin)
+
+
+def _run_with_buildah(image: str, command: Sequence[str], stdin: IO[bytes] | None) -> subprocess.CompletedProcess[str]:
+    created = _run(["buildah", "from", "--quiet", "--pull-never", _SHARED_MEMORY, image])
+    if created.returncode != 0:
+        return created
+    container = created.stdout.strip()
+    mounts = ["--mount=type=tmpfs,destination=/tmp,tmpfs-mode=1777"]
+    # Buildah has no read-only root. These are the only other folders of Debian to which the pod's user could write.
+    mounts += [f"--mount=type=tmpfs,destination={folder},ro" for folder in _WORLD_WRITABLE_FOLDERS]
+    try:
+        return _run(["buildah", "run", *_POD_OPTIONS, *mounts, container, "--", *command], stdin)
+    finally:
+        _run(["buildah", "rm", container])
+
+
+def _run(command: Sequence[str], stdin: IO[bytes] | None = None) -> subprocess.CompletedProcess[str]:
+    environment = dict(os.environ)
+    environment.pop("BUILDAH_ISOLATION", None)  # a chroot suffices for a build, but shares the host's network
+    return subprocess.run(
+        command, env=environment, stdin=stdin or subprocess.DEVNULL, capture_output=True, text=True, errors="replace"
+    )

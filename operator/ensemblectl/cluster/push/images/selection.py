@@ -1,4 +1,8 @@
-"""Selects the image of a pushed manifest: the cluster's runtime image, an existing one, or a new one."""
+"""Selects the image of a pushed manifest: the cluster's runtime image, an existing one, or a new one.
+
+Models may need the library versions of their training. Each variant of the runtime image has at most one version of
+torch and of CUDA, so the pins also decide the variant.
+"""
 
 from __future__ import annotations
 
@@ -10,28 +14,29 @@ from ensemble_operator.api.contradiction import Path as FieldPath
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.manifests.objects import Object
 from ensemble_runtime.config import ModelFormat
-from ensemble_runtime.config.pins import make_pins, normalize_name, select_required
+from ensemble_runtime.config.pins import make_pins, normalize_name, parse_release, select_required
 from ensemble_runtime.errors import ModelInvalidError
 from ensemblectl.cluster.push.cluster_manifest import get_field
 from ensemblectl.cluster.push.files import Bundle
 from ensemblectl.cluster.push.images.builder import provide_image
 from ensemblectl.cluster.push.images.check import ImageCheck
-from ensemblectl.cluster.push.images.context import (
-    render_context,
-    write_context,
-)
+from ensemblectl.cluster.push.images.context import render_context, write_context
 from ensemblectl.cluster.push.images.needs import (
+    TORCH,
     Needs,
     collect_needs,
     list_absent_packages,
     list_differences,
     list_problems,
+    read_image_versions,
 )
 from ensemblectl.cluster.push.images.packages import choose_versions, merge_needed_versions
-from ensemblectl.cluster.push.images.variants import select_built_variant, select_chart_variant
 from ensemblectl.running.local.training.requirements import TrainingVersions
 from ensemblectl.util.choices import ImageBuilder, ImagePlatform, ImageVariant
 from ensemblectl.util.messages import format_names, note, warn
+
+_FIRST_TORCH_FOR_CUDA_13 = (2, 11)
+"""PyPI has one build of each release of torch for Linux."""
 
 
 @dataclass(frozen=True)
@@ -78,7 +83,7 @@ def pin_environment(
         if variant is None and needs.may_use_gpus:
             note("pass --variant with --image, so that the operator skips GPUs that the image's CUDA does not support")
     else:
-        variant = variant or select_chart_variant(needs)
+        variant = variant or _select_chart_variant(needs)
         _check_runtime_image(needs, variant or needs.variant)
         if variant is not None:
             note(f"the pods run the chart's image '{variant}', and use only GPUs that it supports")
@@ -144,7 +149,7 @@ def _check_runtime_image(needs: Needs, variant: str) -> None:
 
 def _plan_image(needs: Needs, requested_variant: str | None) -> tuple[str, TrainingVersions]:
     """Return the variant and the versions of an own image, and report them."""
-    variant = select_built_variant(needs, requested_variant)
+    variant = _select_built_variant(needs, requested_variant)
     if needs.may_use_gpus and requested_variant is None:
         note("members may run on GPUs, so the image includes CUDA; `--variant onnx` can make it much smaller")
     elif needs.may_use_gpus and variant == ImageVariant.ONNX:
@@ -153,10 +158,45 @@ def _plan_image(needs: Needs, requested_variant: str | None) -> tuple[str, Train
     if plugins:
         # On an index, the name of a private plug-in may belong to someone else.
         warn(f"plug-ins are installed only if `trainedWith` lists them: {format_names(plugins)}")
-    elif not list_problems(needs, select_chart_variant(needs) or needs.variant):
+    elif not list_problems(needs, _select_chart_variant(needs) or needs.variant):
         note("an image of the chart has the required packages too, and unlike this one gets the cluster's upgrades")
 
     versions = choose_versions(needs, variant)
     packages = [*make_pins(versions.preferred | versions.required), *(path.name for path in needs.wheels.values())]
     note(f"the image is of the variant '{variant}', with {', '.join(packages)}")
     return variant, versions
+
+
+def _find_torch_variant(version: str) -> str:
+    """Return the variant with the CUDA of a release of torch."""
+    return "full" if parse_release(version) >= _FIRST_TORCH_FOR_CUDA_13 else "cuda12"
+
+
+def _select_chart_variant(needs: Needs) -> str | None:
+    """Return the chart's image that the pins call for, or None to leave the choice to the operator."""
+    if needs.torch is None:
+        needs_more_packages = list_problems(needs, needs.variant) and not list_problems(needs, "full")
+        return "full" if needs_more_packages else None
+    variant = _find_torch_variant(needs.torch)
+    is_same_release = parse_release(read_image_versions(variant)[TORCH])[:2] == parse_release(needs.torch)[:2]
+    return variant if is_same_release else None
+
+
+def _select_built_variant(needs: Needs, requested: str | None) -> str:
+    """Return the variant of an own image.
+
+    Raises:
+        ModelInvalidError: The requested variant has another CUDA than the pinned torch.
+    """
+    is_onnx_enough = needs.variant == "onnx" and not needs.may_use_gpus
+    if requested == "onnx" or (requested is None and is_onnx_enough):
+        return "onnx"
+    if needs.torch is None:
+        return requested or "full"
+    variant = _find_torch_variant(needs.torch)
+    if requested not in (None, variant):
+        raise ModelInvalidError(
+            f"--variant: got '{requested}', expected '{variant}', which has the CUDA of torch {needs.torch}; remove "
+            "the option and `placement.imageVariant`, or save the ensemble with another torch"
+        )
+    return variant

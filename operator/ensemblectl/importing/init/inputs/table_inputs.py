@@ -1,4 +1,8 @@
-"""Builds the inputs of tabular models: one for numbers, one for short strings, and one for long texts. Pure."""
+"""Builds the inputs of tabular models: one for numbers, one for short strings, and one for long texts. Pure.
+
+A reader takes words such as None and NA as nulls, but a model may know them as categories. Such a word is declared as a
+literal value of its column.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +13,16 @@ from dataclasses import replace
 from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.member import TEXT_BYTES
-from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse
+from ensemble_runtime.config.model_description import ColumnSignature, FeatureUse, SampleColumn
 from ensemble_runtime.data.tables.columns import find_columns, match_columns
+from ensemble_runtime.data.tables.parsing import NULL_WORDS
 from ensemblectl.importing.authoring.columns import (
     CATEGORY_BYTES,
     TypedColumn,
     choose_max_bytes,
     declare_columns,
     list_examples,
+    list_literal_values,
 )
 from ensemblectl.importing.authoring.typical_values import MAX_SHOWN_COLUMNS
 from ensemblectl.importing.init.decisions import Decisions
@@ -28,7 +34,6 @@ from ensemblectl.importing.init.inputs.column_types import (
     may_hold_any_string,
     name_categories,
 )
-from ensemblectl.importing.init.inputs.null_words import choose_literal_values
 from ensemblectl.importing.init.tensors import EnsembleTensor, InferredInputs, merge_tensors, with_fields
 from ensemblectl.util.messages import format_names
 
@@ -51,7 +56,7 @@ def build_table_inputs(
         data = hints.table.get(name)
         uses = name_categories(name, uses, data, decisions)
         column = decide_column(name, uses, data, decisions)
-        columns.append(replace(column, literal_values=choose_literal_values(column, uses, data, decisions)))
+        columns.append(replace(column, literal_values=_choose_literal_values(column, uses, data, decisions)))
         if may_hold_any_string(column, uses) and not column.is_long:
             limited.append(name)
         for use in uses:
@@ -225,3 +230,28 @@ def as_table_model(model: InspectedModel) -> InspectedModel:
     fields = {"name": "input", "datatype": Datatype.FP64 if is_wide else Datatype.FP32, "examples": ()}
     table = model.inputs[0].model_copy(update={**fields, "shape": (-1, len(features)), "features": tuple(features)})
     return model.with_input(table).model_copy(update={"columns": tuple(str(x.name) for x in model.inputs)})
+
+
+def _choose_literal_values(
+    column: TypedColumn, uses: Sequence[ColumnUse], data: SampleColumn | None, decisions: Decisions
+) -> Names:
+    """Return the words that some model takes as a value, and report those of `--data` that stay null."""
+    if not column.is_text or column.type not in (ColumnType.STRING, ColumnType.CATEGORY):
+        return ()
+    is_tokenized = any(use.is_tokenized for use in uses)
+    known: set[str] = set()
+    for use in uses:
+        known.update(use.column.categories, use.column.literal_values, use.listed_categories)
+    has_all_categories = all(use.column.categories and not use.listed_categories for use in uses)
+    if data is None or has_all_categories:
+        return list_literal_values(known, is_tokenized=is_tokenized)
+    if data.keeps_null_words:
+        known |= data.distinct
+    literal_values = list_literal_values(known, is_tokenized=is_tokenized)
+    nulls = (data.distinct & NULL_WORDS).difference(literal_values)
+    if nulls:
+        decisions.add(
+            f"column '{column.name}': in a CSV file, {format_names(sorted(nulls))} is null, as in `pandas.read_csv`; "
+            "override: the input's `literalValues`"
+        )
+    return literal_values

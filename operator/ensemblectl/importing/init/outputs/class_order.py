@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from ensemblectl.importing.init.decisions import Decisions
 from ensemblectl.importing.init.evidence import Evidence, Names, require_equal
+from ensemblectl.importing.init.outputs.built_outputs import BuiltOutput
 from ensemblectl.importing.init.outputs.classes import NO_CLASSES, AlignedClasses, align_classes
-from ensemblectl.importing.init.outputs.records import BuiltOutput
 from ensemblectl.util.messages import format_names
 
 

@@ -9,10 +9,10 @@ from ensemble_runtime.config.base import DetectionLayout, OutputKind
 from ensemble_runtime.config.outputs import BOX_COLUMNS
 from ensemblectl.importing.init.decisions import Decisions
 from ensemblectl.importing.init.evidence import Evidence, InspectedModel, most_common
+from ensemblectl.importing.init.outputs.built_outputs import InferredOutputs, MemberOutputFields
 from ensemblectl.importing.init.outputs.classes import align_classes
-from ensemblectl.importing.init.outputs.records import InferredOutputs, MemberOutputs
 from ensemblectl.importing.init.outputs.report import declare_kind, report_unused_outputs
-from ensemblectl.importing.init.rules.layouts import SINGLE_TENSOR, Detector
+from ensemblectl.importing.init.rules.layouts import SINGLE_TENSOR, DetectorDecision
 from ensemblectl.importing.init.samples import row_shape
 from ensemblectl.importing.init.tensors import EnsembleTensor, sanitize_name, with_fields
 from ensemblectl.util.messages import format_names
@@ -26,7 +26,9 @@ _RELATIVE_LAYOUTS = (DetectionLayout.DETR, DetectionLayout.DEFORMABLE_DETR)
 """Layouts whose coordinates are fractions of the image size. The others are in pixels."""
 
 
-def build_detections(detectors: Sequence[Detector], evidence: Evidence, decisions: Decisions) -> InferredOutputs:
+def build_detections(
+    detectors: Sequence[DetectorDecision], evidence: Evidence, decisions: Decisions
+) -> InferredOutputs:
     """Build the output that fuses the boxes of all models; `detectors` has an entry for each.
 
     Raises:
@@ -43,7 +45,7 @@ def build_detections(detectors: Sequence[Detector], evidence: Evidence, decision
     members = []
     for model, detector, own_classes, own_settings in zip(models, detectors, classes.by_member, settings, strict=True):
         detection = {} if own_settings == common_settings else own_settings
-        members.append(MemberOutputs(_map_outputs(model, detector, name), own_classes, detection=detection))
+        members.append(MemberOutputFields(_map_outputs(model, detector, name), own_classes, detection=detection))
 
     shape = (_count_boxes(models, detectors), BOX_COLUMNS)
     tensor = EnsembleTensor(name, Datatype.FP32, shape, classes=classes.names, comment="x1, y1, x2, y2, score, class")
@@ -55,7 +57,7 @@ def build_detections(detectors: Sequence[Detector], evidence: Evidence, decision
     return InferredOutputs((with_fields(tensor, detection=common_settings),), Predictions.VALUES, members)
 
 
-def _choose_name(detectors: Sequence[Detector], evidence: Evidence) -> str:
+def _choose_name(detectors: Sequence[DetectorDecision], evidence: Evidence) -> str:
     """Return the name in `--task NAME=detection`, or else the name that most models give their single tensor."""
     for name, task in evidence.options.by_output.items():
         if task.kind is OutputKind.DETECTION:
@@ -93,7 +95,7 @@ def _find_image_size(input_shape: tuple[int, ...]) -> tuple[int, ...] | None:
     return input_shape[:2] if is_channels_last else input_shape[1:]
 
 
-def _map_outputs(model: InspectedModel, detector: Detector, name: str) -> dict[str, str]:
+def _map_outputs(model: InspectedModel, detector: DetectorDecision, name: str) -> dict[str, str]:
     """Return a member's `outputs`: its own name or index for each tensor that its layout names differently."""
     samples = model.sample.outputs
     if len(samples) == 1:
@@ -106,7 +108,7 @@ def _map_outputs(model: InspectedModel, detector: Detector, name: str) -> dict[s
     return mapping
 
 
-def _count_boxes(models: Sequence[InspectedModel], detectors: Sequence[Detector]) -> int:
+def _count_boxes(models: Sequence[InspectedModel], detectors: Sequence[DetectorDecision]) -> int:
     """Return the number of boxes in a response, which is at least what any member returns after its own NMS."""
     count = _DEFAULT_MAX_BOXES
     for model, detector in zip(models, detectors, strict=True):

@@ -13,9 +13,9 @@ from ensemble_runtime.config.rules import LABEL_RULE
 from ensemblectl.importing.init.decisions import Decisions
 from ensemblectl.importing.init.evidence import InspectedModel, most_common
 from ensemblectl.importing.init.names import is_label_name
-from ensemblectl.importing.init.outputs.records import BuiltOutput
+from ensemblectl.importing.init.outputs.built_outputs import BuiltOutput
 from ensemblectl.importing.init.samples import MatchedOutput, is_float, is_label, row_shape
-from ensemblectl.importing.init.tasks import CLASSIFYING_KINDS, Task
+from ensemblectl.importing.init.tasks import CLASSIFYING_KINDS, OutputTask
 from ensemblectl.importing.init.tensors import EnsembleTensor, merge_tensors, sanitize_name, squeeze, with_fields
 
 _MAX_UINT8_CLASSES = 254
@@ -90,7 +90,7 @@ def name_classes_for_labels(labels: MatchedOutput, source: BuiltOutput) -> Ensem
 
 def derive_model_labels(labels: MatchedOutput, source: EnsembleTensor, decisions: Decisions) -> EnsembleTensor:
     """Return a label that is derived from `source`, with the datatype and shape that the models give it."""
-    tensor = derive_output(labels.name, Task(OutputKind.LABEL, "the models return a label"), source, decisions)
+    tensor = derive_output(labels.name, OutputTask(OutputKind.LABEL, "the models return a label"), source, decisions)
     datatype = labels.samples[0].datatype or Datatype.INT64
     if _is_text(labels):
         datatype = Datatype.BYTES if source.classes else Datatype.INT64
@@ -101,7 +101,7 @@ def _is_text(labels: MatchedOutput) -> bool:
     return any(sample.datatype is Datatype.BYTES for sample in labels.samples)
 
 
-def derive_output(name: str, task: Task, source: EnsembleTensor, decisions: Decisions) -> EnsembleTensor:
+def derive_output(name: str, task: OutputTask, source: EnsembleTensor, decisions: Decisions) -> EnsembleTensor:
     """Return a label or an uncertainty map that is computed from the combined probabilities of `source`."""
     decisions.add_detail(
         f"output '{name}': {task.kind} (derived from the combined '{source.name}'); evidence: {task.reason}; "

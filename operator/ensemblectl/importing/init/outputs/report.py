@@ -9,12 +9,12 @@ from dataclasses import replace
 from ensemblectl.importing.init.decisions import Decisions
 from ensemblectl.importing.init.evidence import InspectedModel
 from ensemblectl.importing.init.samples import list_output_names
-from ensemblectl.importing.init.tasks import TASK_OPTION, Task, format_kind, format_levels
+from ensemblectl.importing.init.tasks import TASK_OPTION, OutputTask, format_kind, format_levels
 from ensemblectl.importing.init.tensors import EnsembleTensor, with_fields
 from ensemblectl.util.messages import format_names
 
 
-def declare_kind(tensor: EnsembleTensor, task: Task, detail: str, decisions: Decisions) -> EnsembleTensor:
+def declare_kind(tensor: EnsembleTensor, task: OutputTask, detail: str, decisions: Decisions) -> EnsembleTensor:
     """Report the decision on an output, and return the output with its kind, and with a comment if that is a guess."""
     assert task.kind is not None
     summary = f"output '{tensor.name}': {task.kind} ({detail}); evidence: {task.reason}"

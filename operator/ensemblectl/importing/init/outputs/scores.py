@@ -11,8 +11,8 @@ from ensemble_runtime.config.model_description import LastOperator, SampleOutput
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemblectl.importing.init.decisions import Decisions
 from ensemblectl.importing.init.evidence import Evidence, InspectedModel, Names, require_equal
+from ensemblectl.importing.init.outputs.built_outputs import BuiltOutput
 from ensemblectl.importing.init.outputs.class_order import align_output_classes
-from ensemblectl.importing.init.outputs.records import BuiltOutput
 from ensemblectl.importing.init.outputs.report import declare_kind
 from ensemblectl.importing.init.samples import (
     MatchedOutput,
@@ -22,7 +22,7 @@ from ensemblectl.importing.init.samples import (
     row_shape,
     with_row_shape,
 )
-from ensemblectl.importing.init.tasks import TASK_OPTION, Task, format_kind
+from ensemblectl.importing.init.tasks import TASK_OPTION, OutputTask, format_kind
 from ensemblectl.importing.init.tensors import EnsembleTensor, merge_tensors, with_fields
 from ensemblectl.util.messages import format_names
 
@@ -72,7 +72,7 @@ class _MemberScores:
 
 
 def build_scores(
-    output: MatchedOutput, task: Task, earlier: Sequence[BuiltOutput], evidence: Evidence, decisions: Decisions
+    output: MatchedOutput, task: OutputTask, earlier: Sequence[BuiltOutput], evidence: Evidence, decisions: Decisions
 ) -> BuiltOutput:
     """Build an output whose task is one of `CLASSIFYING_KINDS`; `earlier` holds the outputs before it.
 
@@ -120,7 +120,9 @@ def build_scores(
     return BuiltOutput(tensor, output, predictions, classes.by_member)
 
 
-def _restore_channel_axis(samples: list[SampleOutput], task: Task, input_shape: tuple[int, ...]) -> list[SampleOutput]:
+def _restore_channel_axis(
+    samples: list[SampleOutput], task: OutputTask, input_shape: tuple[int, ...]
+) -> list[SampleOutput]:
     """Add the channel axis to a segmentation that has one score for each pixel of the input, and no such axis."""
     first = samples[0]
     has_one_score_per_pixel = is_float(first) and not first.distributions and row_shape(first) == input_shape[1:]
@@ -129,7 +131,7 @@ def _restore_channel_axis(samples: list[SampleOutput], task: Task, input_shape: 
     return samples
 
 
-def _find_class_axis(samples: Sequence[SampleOutput], task: Task, input_shape: tuple[int, ...]) -> int:
+def _find_class_axis(samples: Sequence[SampleOutput], task: OutputTask, input_shape: tuple[int, ...]) -> int:
     """Return the position of the classes in a row: from `--task`, from the values, or else from the shape."""
     shape = row_shape(samples[0])
     if task.axis is not None:
@@ -170,7 +172,7 @@ def _resize_to_classes(members: Sequence[_MemberScores], classes: Names) -> list
     return [member.sample for member in members]
 
 
-def _refine_kind(task: Task, members: Sequence[_MemberScores], shape: tuple[int, ...]) -> OutputKind | None:
+def _refine_kind(task: OutputTask, members: Sequence[_MemberScores], shape: tuple[int, ...]) -> OutputKind | None:
     """Return the kind that fits the merged shape: two classes are Binary, and classes per pixel are Segmentation."""
     first = members[0]
     if first.is_mask:
@@ -191,7 +193,7 @@ def _choose_activation(member: _MemberScores, *, are_exclusive: bool) -> str:
     return "softmax" if are_exclusive and member.width != 1 else "sigmoid"
 
 
-def _find_predictions(member: _MemberScores, activation: str, task: Task) -> Predictions:
+def _find_predictions(member: _MemberScores, activation: str, task: OutputTask) -> Predictions:
     """Return whether a member returns logits, probabilities or a label mask.
 
     Raises:
@@ -228,7 +230,9 @@ def _describe_activations(
     return f"a {' or '.join(functions)} is applied to the logits of {members}"
 
 
-def _declare_scores(tensor: EnsembleTensor, task: Task, axis: int, detail: str, decisions: Decisions) -> EnsembleTensor:
+def _declare_scores(
+    tensor: EnsembleTensor, task: OutputTask, axis: int, detail: str, decisions: Decisions
+) -> EnsembleTensor:
     """Declare the kind of an output, and its class axis if it has several axes."""
     if len(tensor.shape) <= 1:
         return declare_kind(tensor, task, detail, decisions)

@@ -11,18 +11,18 @@ from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import ManifestError
 from ensemblectl.importing.init.decisions import Decisions
 from ensemblectl.importing.init.evidence import Evidence
+from ensemblectl.importing.init.outputs.built_outputs import BuiltOutput
 from ensemblectl.importing.init.outputs.class_order import align_output_classes
 from ensemblectl.importing.init.outputs.classes import NO_CLASSES
-from ensemblectl.importing.init.outputs.records import BuiltOutput
 from ensemblectl.importing.init.outputs.report import declare_kind
 from ensemblectl.importing.init.rules.objectives import has_levels_by_member
 from ensemblectl.importing.init.samples import MatchedOutput, row_shape
-from ensemblectl.importing.init.tasks import Task, format_levels
+from ensemblectl.importing.init.tasks import OutputTask, format_levels
 from ensemblectl.importing.init.tensors import merge_tensors, sanitize_name, with_fields
 
 
 def build_values(
-    output: MatchedOutput, task: Task, earlier: Sequence[BuiltOutput], evidence: Evidence, decisions: Decisions
+    output: MatchedOutput, task: OutputTask, earlier: Sequence[BuiltOutput], evidence: Evidence, decisions: Decisions
 ) -> BuiltOutput:
     """Build an output that does not classify; `earlier` holds the outputs before it.
 
@@ -62,7 +62,9 @@ def _require_mean(rule: str) -> None:
         )
 
 
-def _pad_embeddings(samples: Sequence[TensorSignature], task: Task, rule: str | None) -> Sequence[TensorSignature]:
+def _pad_embeddings(
+    samples: Sequence[TensorSignature], task: OutputTask, rule: str | None
+) -> Sequence[TensorSignature]:
     """Give all embeddings the width of the widest, if the rule pads the others."""
     pads_members = rule is not None and rule_traits(rule).pads_members
     shapes = [sample.shape for sample in samples if sample.shape and len(sample.shape) > 1]
@@ -73,7 +75,7 @@ def _pad_embeddings(samples: Sequence[TensorSignature], task: Task, rule: str | 
     return [sample.model_copy(update={"shape": (*shape[:-1], width)}) for sample, shape in pairs]
 
 
-def _guess_levels(task: Task, shape: tuple[int, ...]) -> Task:
+def _guess_levels(task: OutputTask, shape: tuple[int, ...]) -> OutputTask:
     """Return the task with quantile levels that are evenly spaced from 0.1 to 0.9."""
     axis = -1 if task.axis is None else task.axis
     count = shape[axis % len(shape)]
@@ -81,7 +83,7 @@ def _guess_levels(task: Task, shape: tuple[int, ...]) -> Task:
     return replace(task, quantiles=tuple(levels), is_guess=True, reason=f"{task.reason}; the levels are unknown")
 
 
-def _describe_combination(name: str, task: Task) -> str:
+def _describe_combination(name: str, task: OutputTask) -> str:
     match task.kind:
         case OutputKind.REGRESSION:
             return "plain values, no softmax"

@@ -25,7 +25,7 @@ from ensemblectl.importing.init.decisions import Decisions
 from ensemblectl.importing.init.outputs.labels import derive_output
 from ensemblectl.importing.init.preprocessing.image_graph import ImageGraph
 from ensemblectl.importing.init.signature import EnsembleSignature, MemberOverrides
-from ensemblectl.importing.init.tasks import Task
+from ensemblectl.importing.init.tasks import OutputTask
 from ensemblectl.importing.init.tensors import EnsembleTensor
 from ensemblectl.util.choices import Normalization
 from ensemblectl.util.manifests.editor import set_transform
@@ -147,7 +147,7 @@ def _derive_masks(outputs: Sequence[EnsembleTensor]) -> list[EnsembleTensor]:
         if has_classes and tensor.name not in labeled:
             name = f"{tensor.name}_{_MASK}" if _MASK in names else _MASK
             names.add(name)
-            masks.append(derive_output(name, Task(OutputKind.LABEL, "--image any"), tensor, Decisions()))
+            masks.append(derive_output(name, OutputTask(OutputKind.LABEL, "--image any"), tensor, Decisions()))
     return masks
 
 

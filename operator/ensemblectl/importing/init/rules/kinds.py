@@ -29,7 +29,7 @@ from ensemblectl.importing.init.samples import (
     is_single_value,
     row_shape,
 )
-from ensemblectl.importing.init.tasks import Task, TaskOptions
+from ensemblectl.importing.init.tasks import OutputTask, TaskOptions
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ class OutputEvidence:
         return self.output is self.outputs[0]
 
 
-def decide_tasks(outputs: Sequence[MatchedOutput], evidence: Evidence) -> list[Task]:
+def decide_tasks(outputs: Sequence[MatchedOutput], evidence: Evidence) -> list[OutputTask]:
     """Return the task of each output.
 
     Raises:
@@ -64,17 +64,17 @@ def decide_tasks(outputs: Sequence[MatchedOutput], evidence: Evidence) -> list[T
     return tasks
 
 
-def match_variance(evidence: OutputEvidence) -> Task | None:
+def match_variance(evidence: OutputEvidence) -> OutputTask | None:
     """An output that `--task` or its name marks as a variance belongs to the output that holds the mean."""
     return decide_variance(evidence.output, evidence.outputs, evidence.options)
 
 
-def use_output_option(evidence: OutputEvidence) -> Task | None:
+def use_output_option(evidence: OutputEvidence) -> OutputTask | None:
     """`--task OUTPUT=KIND` applies to the output that it names."""
     return evidence.options.by_output.get(evidence.output.name)
 
 
-def match_mean(evidence: OutputEvidence) -> Task | None:
+def match_mean(evidence: OutputEvidence) -> OutputTask | None:
     """The mean that belongs to a variance is a regression, and is as certain as the pair."""
     variances = [decide_variance(output, evidence.outputs, evidence.options) for output in evidence.outputs]
     for variance in reversed(variances):
@@ -83,7 +83,7 @@ def match_mean(evidence: OutputEvidence) -> Task | None:
     return None
 
 
-def use_shared_option(evidence: OutputEvidence) -> Task | None:
+def use_shared_option(evidence: OutputEvidence) -> OutputTask | None:
     """`--task KIND` applies to the main output, and `--task regression` to all outputs."""
     shared = evidence.options.shared
     if shared and (evidence.is_main or shared.kind is OutputKind.REGRESSION):
@@ -91,22 +91,22 @@ def use_shared_option(evidence: OutputEvidence) -> Task | None:
     return None
 
 
-def match_labels(evidence: OutputEvidence) -> Task | None:
+def match_labels(evidence: OutputEvidence) -> OutputTask | None:
     """One integer or string per row is a label. With a hard vote, so is a float that has integer values."""
     is_hard_vote = evidence.hints.rule == LABEL_RULE
     for sample in evidence.output.samples:
         is_float_label = is_hard_vote and sample.integral and is_single_value(sample)
         if not is_label(sample) and not is_float_label:
             return None
-    return Task(OutputKind.LABEL, "the models return no scores for them")
+    return OutputTask(OutputKind.LABEL, "the models return no scores for them")
 
 
-def use_objectives(evidence: OutputEvidence) -> Task | None:
+def use_objectives(evidence: OutputEvidence) -> OutputTask | None:
     """The objectives of training show quantiles, and models that predict different things."""
     return None if evidence.hints.has_saved_rule else decide_by_objectives(evidence.output)
 
 
-def use_metadata(evidence: OutputEvidence) -> Task | None:
+def use_metadata(evidence: OutputEvidence) -> OutputTask | None:
     """The task in the models' metadata describes the main output."""
     output = evidence.output
     is_second_main = output.name == "end_logits"  # question answering has two equal outputs
@@ -116,7 +116,7 @@ def use_metadata(evidence: OutputEvidence) -> Task | None:
     return _reconcile_tasks(output, tasks, preferred=tasks)
 
 
-def use_last_operator(evidence: OutputEvidence) -> Task | None:
+def use_last_operator(evidence: OutputEvidence) -> OutputTask | None:
     """The operator that computes an output shows its kind. The values of the other models must agree with it."""
     samples = evidence.output.samples
     by_operator = [_read_operator(sample) for sample in samples]
@@ -124,25 +124,25 @@ def use_last_operator(evidence: OutputEvidence) -> Task | None:
     return _reconcile_tasks(evidence.output, tasks, preferred=by_operator)
 
 
-def use_sample_values(evidence: OutputEvidence) -> Task | None:
+def use_sample_values(evidence: OutputEvidence) -> OutputTask | None:
     """Values that sum to 1 are class probabilities, and vectors of unit length are embeddings."""
     tasks = [_read_values(sample) for sample in evidence.output.samples]
     return _reconcile_tasks(evidence.output, tasks, preferred=tasks)
 
 
-def extend_shared_option(evidence: OutputEvidence) -> Task | None:
+def extend_shared_option(evidence: OutputEvidence) -> OutputTask | None:
     """`--task KIND` also applies to other outputs without evidence, unless their name suggests plain values."""
     return None if is_value_name(evidence.output.name) else evidence.options.shared
 
 
-def guess_mask(evidence: OutputEvidence) -> Task | None:
+def guess_mask(evidence: OutputEvidence) -> OutputTask | None:
     """Integers that are not single labels are a segmentation mask."""
     if evidence.output.is_float:
         return None
-    return Task(OutputKind.SEGMENTATION, "the sample outputs are integer masks", is_guess=True)
+    return OutputTask(OutputKind.SEGMENTATION, "the sample outputs are integer masks", is_guess=True)
 
 
-def guess_embedding_from_name(evidence: OutputEvidence) -> Task | None:
+def guess_embedding_from_name(evidence: OutputEvidence) -> OutputTask | None:
     """A vector with a name such as `sentence_embedding` is an embedding."""
     output = evidence.output
     if "embed" in output.name.lower() and output.is_vector:
@@ -150,7 +150,7 @@ def guess_embedding_from_name(evidence: OutputEvidence) -> Task | None:
     return None
 
 
-def guess_quantiles_from_name(evidence: OutputEvidence) -> Task | None:
+def guess_quantiles_from_name(evidence: OutputEvidence) -> OutputTask | None:
     """Several values with a name such as `quantiles` are quantiles."""
     output = evidence.output
     has_several_values = output.shape[-1:] > (1,)
@@ -159,7 +159,7 @@ def guess_quantiles_from_name(evidence: OutputEvidence) -> Task | None:
     return None
 
 
-def guess_mean_variance_from_name(evidence: OutputEvidence) -> Task | None:
+def guess_mean_variance_from_name(evidence: OutputEvidence) -> OutputTask | None:
     """Two values with a name such as `mean_and_std` are the parameters of a Gaussian."""
     output = evidence.output
     spread = find_spread(output.name)
@@ -168,14 +168,14 @@ def guess_mean_variance_from_name(evidence: OutputEvidence) -> Task | None:
     return None
 
 
-def guess_scores_from_class_names(evidence: OutputEvidence) -> Task | None:
+def guess_scores_from_class_names(evidence: OutputEvidence) -> OutputTask | None:
     """An output with class names holds class scores."""
     if evidence.output.has_class_names:
         return _guess_classifier("the models name classes", evidence.output)
     return None
 
 
-def guess_scores_from_vote(evidence: OutputEvidence) -> Task | None:
+def guess_scores_from_vote(evidence: OutputEvidence) -> OutputTask | None:
     """A user who asks for a vote expects class scores in the main output."""
     rule = evidence.hints.rule
     if evidence.is_main and rule is not None and rule_traits(rule).implies_classes:
@@ -183,7 +183,7 @@ def guess_scores_from_vote(evidence: OutputEvidence) -> Task | None:
     return None
 
 
-def guess_scores_from_name(evidence: OutputEvidence) -> Task | None:
+def guess_scores_from_name(evidence: OutputEvidence) -> OutputTask | None:
     """An output named `probabilities` or `logits` holds class scores, if its values fit that name."""
     output = evidence.output
     word = "prob" if output.is_bounded else "logit"
@@ -192,7 +192,7 @@ def guess_scores_from_name(evidence: OutputEvidence) -> Task | None:
     return None
 
 
-def guess_logits_from_range(evidence: OutputEvidence) -> Task | None:
+def guess_logits_from_range(evidence: OutputEvidence) -> OutputTask | None:
     """A vector of moderate values, some of them negative, holds logits."""
     output = evidence.output
     if not output.is_like_logits or is_value_name(output.name):
@@ -200,24 +200,24 @@ def guess_logits_from_range(evidence: OutputEvidence) -> Task | None:
     # A model that returns probabilities or one value in its main output rarely returns logits in another.
     can_main_be_logits = not any(main.distributions or is_single_value(main) for main in evidence.outputs[0].samples)
     if can_main_be_logits or is_score_name(output.name):
-        return Task(OutputKind.MULTI_CLASS, f"{_format_range(output)}, which looks like logits", is_guess=True)
+        return OutputTask(OutputKind.MULTI_CLASS, f"{_format_range(output)}, which looks like logits", is_guess=True)
     return None
 
 
-def match_large_values(evidence: OutputEvidence) -> Task | None:
+def match_large_values(evidence: OutputEvidence) -> OutputTask | None:
     """Values that are all far from zero are a regression."""
     output = evidence.output
     if output.lowest > MAX_LOGIT or output.highest < -MAX_LOGIT:
-        return Task(OutputKind.REGRESSION, f"{_format_range(output)}, far from the range of logits")
+        return OutputTask(OutputKind.REGRESSION, f"{_format_range(output)}, far from the range of logits")
     return None
 
 
-def guess_regression(evidence: OutputEvidence) -> Task:
+def guess_regression(evidence: OutputEvidence) -> OutputTask:
     """Anything else is averaged as plain values."""
-    return Task(OutputKind.REGRESSION, _format_range(evidence.output), is_guess=True)
+    return OutputTask(OutputKind.REGRESSION, _format_range(evidence.output), is_guess=True)
 
 
-def _read_metadata(model: InspectedModel, sample: SampleOutput) -> Task | None:
+def _read_metadata(model: InspectedModel, sample: SampleOutput) -> OutputTask | None:
     """Return the task that one model's metadata declares for this output."""
     if not is_float(sample) or re.search("embed|hidden", sample.name or ""):
         return None
@@ -230,38 +230,38 @@ def _read_metadata(model: InspectedModel, sample: SampleOutput) -> Task | None:
     return task
 
 
-def _read_operator(sample: SampleOutput) -> Task | None:
+def _read_operator(sample: SampleOutput) -> OutputTask | None:
     """Return the task that one model's last operator shows."""
     operator = sample.operator
     is_whole_model = operator in (LastOperator.CLASSIFIER, LastOperator.REGRESSOR)
     reason = f"the model is {operator}" if is_whole_model else f"the model ends in {operator}"
     if not is_float(sample):
-        return Task(OutputKind.SEGMENTATION, reason) if operator is LastOperator.ARGMAX else None
+        return OutputTask(OutputKind.SEGMENTATION, reason) if operator is LastOperator.ARGMAX else None
     if operator is LastOperator.REGRESSOR and not sample.distributions:
-        return Task(OutputKind.REGRESSION, reason)
+        return OutputTask(OutputKind.REGRESSION, reason)
     if operator is LastOperator.SIGMOID and not re.search("box|depth|image", sample.name or ""):
-        return Task(OutputKind.MULTI_CLASS if is_single_value(sample) else OutputKind.MULTI_LABEL, reason)
+        return OutputTask(OutputKind.MULTI_CLASS if is_single_value(sample) else OutputKind.MULTI_LABEL, reason)
     if operator in (LastOperator.SOFTMAX, LastOperator.LOG_SOFTMAX, LastOperator.CLASSIFIER):
         is_one_probability = is_single_value(sample) and is_in_unit_range(sample)
         if is_distribution(sample) or is_one_probability:
-            return Task(OutputKind.MULTI_CLASS, reason)
+            return OutputTask(OutputKind.MULTI_CLASS, reason)
     return None
 
 
-def _read_values(sample: SampleOutput) -> Task | None:
+def _read_values(sample: SampleOutput) -> OutputTask | None:
     """Return the task that one model's sample values show."""
     if sample.distributions:
-        return Task(OutputKind.MULTI_CLASS, "the sample outputs sum to 1")
+        return OutputTask(OutputKind.MULTI_CLASS, "the sample outputs sum to 1")
     if sample.log_distributions:
-        return Task(OutputKind.MULTI_CLASS, "the sample outputs are log-probabilities")
+        return OutputTask(OutputKind.MULTI_CLASS, "the sample outputs are log-probabilities")
     if sample.unit_norm:
-        return Task(OutputKind.EMBEDDING, "the sample outputs have unit length")
+        return OutputTask(OutputKind.EMBEDDING, "the sample outputs have unit length")
     return None
 
 
 def _reconcile_tasks(
-    output: MatchedOutput, tasks: Sequence[Task | None], preferred: Sequence[Task | None]
-) -> Task | None:
+    output: MatchedOutput, tasks: Sequence[OutputTask | None], preferred: Sequence[OutputTask | None]
+) -> OutputTask | None:
     """Return the first of the `preferred` tasks, provided that the models' `tasks` have one kind.
 
     Raises:
@@ -276,17 +276,17 @@ def _reconcile_tasks(
     has_some_regressors = OutputKind.REGRESSION in kinds and len(set(kinds)) > 1
     if has_some_regressors and all(map(is_single_value, output.samples)):
         reason = "some members are regressors, and others return a probability"
-        return Task(OutputKind.REGRESSION, reason, is_guess=True)
+        return OutputTask(OutputKind.REGRESSION, reason, is_guess=True)
     remedy = f"; choose a kind with --task {output.name}=KIND"
     require_equal(models, kinds, lambda kind: f"returns {kind} ({reasons[kind]})", remedy)
     return decision
 
 
-def _guess(kind: OutputKind, clue: str, output: MatchedOutput) -> Task:
-    return Task(kind, f"{clue}, and {_format_range(output)}", is_guess=True)
+def _guess(kind: OutputKind, clue: str, output: MatchedOutput) -> OutputTask:
+    return OutputTask(kind, f"{clue}, and {_format_range(output)}", is_guess=True)
 
 
-def _guess_classifier(clue: str, output: MatchedOutput) -> Task:
+def _guess_classifier(clue: str, output: MatchedOutput) -> OutputTask:
     kind = OutputKind.MULTI_LABEL if output.is_like_sigmoids else OutputKind.MULTI_CLASS
     return _guess(kind, clue, output)
 
@@ -295,7 +295,7 @@ def _format_range(output: MatchedOutput) -> str:
     return f"sample outputs range from {output.lowest:.3g} to {output.highest:.3g}"
 
 
-KIND_RULES: Sequence[Callable[[OutputEvidence], Task | None]] = (
+KIND_RULES: Sequence[Callable[[OutputEvidence], OutputTask | None]] = (
     # The user's options, and pairs of a mean and a variance, which the options can name.
     match_variance,
     use_output_option,

@@ -15,7 +15,7 @@ from ensemblectl.importing.init.names import is_score_name
 from ensemblectl.importing.init.rules import apply_rules
 from ensemblectl.importing.init.rules.metadata import read_declared_task
 from ensemblectl.importing.init.samples import is_float, is_in_unit_range, row_shape
-from ensemblectl.importing.init.tasks import Task
+from ensemblectl.importing.init.tasks import OutputTask
 
 SINGLE_TENSOR = ""
 """The key in `Detector.indices` for a layout that has all values in one tensor."""
@@ -23,10 +23,10 @@ _COORDINATES = 4
 
 
 @dataclass(frozen=True)
-class Detector:
+class DetectorDecision:
     """A decision on a model: its detection task, and the outputs that hold the detections."""
 
-    task: Task
+    task: OutputTask
     indices: Mapping[str, int]
     """The model's output indices, by the names that the layout has for them."""
 
@@ -60,7 +60,7 @@ class DetectorEvidence:
         return [index for index, length in enumerate(lengths) if index != boxes and length == lengths[boxes]]
 
 
-def decide_detectors(evidence: Evidence) -> list[Detector]:
+def decide_detectors(evidence: Evidence) -> list[DetectorDecision]:
     """Return the detection layout of each model; empty if the models are not detectors.
 
     Raises:
@@ -79,7 +79,7 @@ def decide_detectors(evidence: Evidence) -> list[Detector]:
     return list(filter(None, detectors))
 
 
-def _decide_detector(model: InspectedModel, option: Task | None) -> Detector | None:
+def _decide_detector(model: InspectedModel, option: OutputTask | None) -> DetectorDecision | None:
     declared = _find_declared_detection(model, option)
     detector = apply_rules(LAYOUT_RULES, DetectorEvidence(model, is_declared=declared is not None))
     if detector is None:
@@ -91,7 +91,7 @@ def _decide_detector(model: InspectedModel, option: Task | None) -> Detector | N
     return replace(detector, task=_confirm_task(detector.task, declared))
 
 
-def _find_declared_detection(model: InspectedModel, option: Task | None) -> Task | None:
+def _find_declared_detection(model: InspectedModel, option: OutputTask | None) -> OutputTask | None:
     """Return the detection task of `--task` or else of the metadata, with the layout that either gives."""
     metadata = read_declared_task(model)
     if metadata is None or metadata.kind is not OutputKind.DETECTION:
@@ -101,7 +101,7 @@ def _find_declared_detection(model: InspectedModel, option: Task | None) -> Task
     return replace(option, layout=option.layout or metadata.layout)
 
 
-def _confirm_task(recognized: Task, declared: Task) -> Task:
+def _confirm_task(recognized: OutputTask, declared: OutputTask) -> OutputTask:
     """Return a declared task with its layout. The declaration settles all but which variant of DETR it is."""
     if declared.layout is not None:
         return declared
@@ -127,7 +127,7 @@ def _unknown_layout_error(model: InspectedModel) -> ModelInvalidError:
     )
 
 
-def match_ultralytics_head(evidence: DetectorEvidence) -> Detector | None:
+def match_ultralytics_head(evidence: DetectorEvidence) -> DetectorDecision | None:
     """An Ultralytics export's metadata states whether it returns a raw head or finished boxes."""
     model = evidence.model
     export = model.ultralytics
@@ -148,7 +148,7 @@ def match_ultralytics_head(evidence: DetectorEvidence) -> Detector | None:
     return _detect(layout, "the metadata of Ultralytics", {SINGLE_TENSOR: 0}, is_guess=False)
 
 
-def match_torchvision_names(evidence: DetectorEvidence) -> Detector | None:
+def match_torchvision_names(evidence: DetectorEvidence) -> DetectorDecision | None:
     """Outputs named boxes, labels and scores are those of a torchvision detector."""
     indices = {}
     for key, pattern in {"boxes": "box", "labels": "label|class", "scores": "score"}.items():
@@ -161,7 +161,7 @@ def match_torchvision_names(evidence: DetectorEvidence) -> Detector | None:
     return _detect(DetectionLayout.TORCHVISION, "outputs named boxes, labels and scores", indices, is_guess=False)
 
 
-def match_separate_boxes(evidence: DetectorEvidence) -> Detector | None:
+def match_separate_boxes(evidence: DetectorEvidence) -> DetectorDecision | None:
     """An output of shape [N, 4] holds boxes, if other outputs hold their labels and scores, or their logits."""
     candidates = [index for index in evidence.matrices if row_shape(evidence.samples[index])[1] == _COORDINATES]
     named = evidence.find_named("box")
@@ -172,7 +172,7 @@ def match_separate_boxes(evidence: DetectorEvidence) -> Detector | None:
     return None
 
 
-def match_single_tensor(evidence: DetectorEvidence) -> Detector | None:
+def match_single_tensor(evidence: DetectorEvidence) -> DetectorDecision | None:
     """One output holds boxes and scores, as in YOLO, if its values or its shape show that."""
     for index in evidence.matrices:
         detector = _read_box_values(evidence, index) or _guess_from_shape(evidence, index)
@@ -181,7 +181,7 @@ def match_single_tensor(evidence: DetectorEvidence) -> Detector | None:
     return None
 
 
-def _find_labels_and_scores(evidence: DetectorEvidence, boxes: int) -> Detector | None:
+def _find_labels_and_scores(evidence: DetectorEvidence, boxes: int) -> DetectorDecision | None:
     samples = evidence.samples
     vectors = [index for index in evidence.find_peers(boxes) if len(row_shape(samples[index])) == 1]
     if len(vectors) != 2:
@@ -194,7 +194,7 @@ def _find_labels_and_scores(evidence: DetectorEvidence, boxes: int) -> Detector 
     return _detect(DetectionLayout.TORCHVISION, reason, indices, is_guess=not evidence.is_declared)
 
 
-def _find_query_logits(evidence: DetectorEvidence, boxes: int) -> Detector | None:
+def _find_query_logits(evidence: DetectorEvidence, boxes: int) -> DetectorDecision | None:
     samples = evidence.samples
     are_boxes = evidence.is_declared or boxes in evidence.find_named("box") or is_in_unit_range(samples[boxes])
     peers = [index for index in evidence.find_peers(boxes) if index in evidence.matrices]
@@ -209,7 +209,7 @@ def _find_query_logits(evidence: DetectorEvidence, boxes: int) -> Detector | Non
     return _detect(layout, "logits and a box for each query", indices, is_guess=extra_columns not in (0, 1))
 
 
-def _read_box_values(evidence: DetectorEvidence, index: int) -> Detector | None:
+def _read_box_values(evidence: DetectorEvidence, index: int) -> DetectorDecision | None:
     sample = evidence.samples[index]
     if sample.box_layout is None:
         return None
@@ -219,7 +219,7 @@ def _read_box_values(evidence: DetectorEvidence, index: int) -> Detector | None:
     return _detect(layout, reason, {SINGLE_TENSOR: index}, is_guess=not is_certain)
 
 
-def _guess_from_shape(evidence: DetectorEvidence, index: int) -> Detector | None:
+def _guess_from_shape(evidence: DetectorEvidence, index: int) -> DetectorDecision | None:
     sample = evidence.samples[index]
     rows, columns = row_shape(sample)
     # After NMS, a detector usually returns no boxes for synthetic images.
@@ -235,11 +235,11 @@ def _guess_from_shape(evidence: DetectorEvidence, index: int) -> Detector | None
     return _detect(layout, "the shape of the output", {SINGLE_TENSOR: index}, is_guess=True)
 
 
-def _detect(layout: DetectionLayout, reason: str, indices: Mapping[str, int], *, is_guess: bool) -> Detector:
-    return Detector(Task(OutputKind.DETECTION, reason, is_guess, layout=layout), indices)
+def _detect(layout: DetectionLayout, reason: str, indices: Mapping[str, int], *, is_guess: bool) -> DetectorDecision:
+    return DetectorDecision(OutputTask(OutputKind.DETECTION, reason, is_guess, layout=layout), indices)
 
 
-LAYOUT_RULES: Sequence[Callable[[DetectorEvidence], Detector | None]] = (
+LAYOUT_RULES: Sequence[Callable[[DetectorEvidence], DetectorDecision | None]] = (
     match_ultralytics_head,
     match_torchvision_names,
     match_separate_boxes,

@@ -7,10 +7,10 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemblectl.importing.init.decisions import Decisions
 from ensemblectl.importing.init.evidence import Evidence, InspectedModel
 from ensemblectl.importing.init.samples import list_output_names
-from ensemblectl.importing.init.tasks import DERIVED_KINDS, Task, TaskOptions, parse_task
+from ensemblectl.importing.init.tasks import DERIVED_KINDS, OutputTask, TaskOptions, parse_task
 
 
-def read_declared_task(model: InspectedModel) -> Task | None:
+def read_declared_task(model: InspectedModel) -> OutputTask | None:
     """Return the task in a model's metadata, if it has a supported one."""
     if model.task is None or model.task.task in UNSUPPORTED_TASKS:
         return None

@@ -9,7 +9,7 @@ from ensemble_runtime.config.base import OutputKind
 from ensemble_runtime.config.model_description import TensorSignature
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemblectl.importing.init.samples import MatchedOutput
-from ensemblectl.importing.init.tasks import Task, format_levels
+from ensemblectl.importing.init.tasks import OutputTask, format_levels
 from ensemblectl.util.messages import format_names
 
 _Levels = tuple[float, ...]
@@ -26,7 +26,7 @@ _OTHER_TARGETS = {
 """The statistic that a regressor predicts, by a pattern of its objective."""
 
 
-def decide_by_objectives(output: MatchedOutput) -> Task | None:
+def decide_by_objectives(output: MatchedOutput) -> OutputTask | None:
     """Return quantiles if all models have levels, a guess if they predict different things, or else None.
 
     Raises:
@@ -34,7 +34,7 @@ def decide_by_objectives(output: MatchedOutput) -> Task | None:
     """
     levels = _find_levels(output)
     if len(set(levels)) > 1:
-        return Task(OutputKind.QUANTILES, "the models were trained with the quantile loss", quantiles=levels)
+        return OutputTask(OutputKind.QUANTILES, "the models were trained with the quantile loss", quantiles=levels)
     files_by_target: dict[str, list[str]] = {}
     for model, tensor in zip(output.models, _list_declarations(output), strict=True):
         files_by_target.setdefault(_describe_target(tensor), []).append(model.file)
@@ -42,10 +42,10 @@ def decide_by_objectives(output: MatchedOutput) -> Task | None:
         return None
     listed = [f"{target} in {format_names(files)}" for target, files in files_by_target.items()]
     reason = f"the models predict different things, which are averaged: {', but '.join(listed)}"
-    return Task(OutputKind.REGRESSION, reason, is_guess=True)
+    return OutputTask(OutputKind.REGRESSION, reason, is_guess=True)
 
 
-def complete_levels(task: Task, output: MatchedOutput) -> Task:
+def complete_levels(task: OutputTask, output: MatchedOutput) -> OutputTask:
     """Return a task for quantiles with the levels that the models record. Any other task is unchanged.
 
     Raises:
@@ -62,7 +62,7 @@ def complete_levels(task: Task, output: MatchedOutput) -> Task:
     return completed
 
 
-def has_levels_by_member(task: Task, output: MatchedOutput) -> bool:
+def has_levels_by_member(task: OutputTask, output: MatchedOutput) -> bool:
     """Return whether a task lists the one level of each model, and not those that all of them have."""
     has_one_quantile = task.axis is None and output.shape[-1:] in ((), (1,))
     return has_one_quantile and len(task.quantiles or ()) == len(output.models) > 1

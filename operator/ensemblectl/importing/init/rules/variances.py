@@ -9,7 +9,7 @@ from ensemble_runtime.config.base import OutputKind, Spread
 from ensemble_runtime.errors import ManifestError
 from ensemblectl.importing.init.names import find_spread, is_gaussian_pair
 from ensemblectl.importing.init.samples import MatchedOutput, row_shape
-from ensemblectl.importing.init.tasks import TASK_OPTION, Task, TaskOptions
+from ensemblectl.importing.init.tasks import TASK_OPTION, OutputTask, TaskOptions
 from ensemblectl.importing.init.tensors import squeeze
 
 
@@ -20,10 +20,10 @@ def split_mean_variance_option(options: TaskOptions, outputs: Sequence[MatchedOu
         return options
     names = [output.name for output in outputs if find_spread(output.name)] or [outputs[1].name]
     variances = dict.fromkeys(names, replace(shared, kind=OutputKind.VARIANCE))
-    return TaskOptions(Task(OutputKind.REGRESSION, TASK_OPTION), {**variances, **options.by_output})
+    return TaskOptions(OutputTask(OutputKind.REGRESSION, TASK_OPTION), {**variances, **options.by_output})
 
 
-def decide_variance(output: MatchedOutput, outputs: Sequence[MatchedOutput], options: TaskOptions) -> Task | None:
+def decide_variance(output: MatchedOutput, outputs: Sequence[MatchedOutput], options: TaskOptions) -> OutputTask | None:
     """Return the task of an output if `--task` or its name makes it the variance of another of `outputs`.
 
     Raises:
@@ -50,7 +50,7 @@ def decide_variance(output: MatchedOutput, outputs: Sequence[MatchedOutput], opt
     return replace(stated, spread=spread, mean=mean)
 
 
-def _infer_variance(output: MatchedOutput, outputs: Sequence[MatchedOutput], options: TaskOptions) -> Task | None:
+def _infer_variance(output: MatchedOutput, outputs: Sequence[MatchedOutput], options: TaskOptions) -> OutputTask | None:
     spread = find_spread(output.name)
     if spread is None or not _can_encode(spread, output):
         return None
@@ -59,7 +59,7 @@ def _infer_variance(output: MatchedOutput, outputs: Sequence[MatchedOutput], opt
         return None
     reason = f"the names '{mean}' and '{output.name}'"
     is_guess = not is_gaussian_pair(mean, output.name)
-    return Task(OutputKind.VARIANCE, reason, is_guess, spread=spread, mean=mean)
+    return OutputTask(OutputKind.VARIANCE, reason, is_guess, spread=spread, mean=mean)
 
 
 def _can_encode(spread: Spread, output: MatchedOutput) -> bool:

@@ -48,7 +48,7 @@ class Targets:
 
 
 @dataclass(frozen=True)
-class Rows:
+class LevelRows:
     """The rows on which the folds of one level are verified."""
 
     matrix: Array
@@ -65,7 +65,7 @@ class WrittenFold:
     """Why AutoGluon's own code runs the fold; None if it has a fast path."""
 
 
-def write_fold(path: Path, model: Any, rows: Rows, targets: Targets) -> WrittenFold:
+def write_fold(path: Path, model: Any, rows: LevelRows, targets: Targets) -> WrittenFold:
     """Write a fold's file, and verify it.
 
     Raises:
@@ -118,7 +118,7 @@ def _copy_model(model: Any, dtypes: Dtypes) -> dict[str, Any]:
 
 
 def _write(
-    path: Path, versions: FoldHeader, content: Mapping[str, Any], rows: Rows, targets: Targets, *, is_clipped: bool
+    path: Path, versions: FoldHeader, content: Mapping[str, Any], rows: LevelRows, targets: Targets, *, is_clipped: bool
 ) -> None:
     is_classifier = targets.class_positions is not None
     sizes = {"input_width": len(rows.dtypes), "output_width": targets.width, "is_classifier": is_classifier}
@@ -126,7 +126,7 @@ def _write(
     write_file(path, versions.model_copy(update=sizes), {**content, "classes": classes})
 
 
-def _verify(path: Path, rows: Rows, targets: Targets, expected: Array) -> Array:
+def _verify(path: Path, rows: LevelRows, targets: Targets, expected: Array) -> Array:
     """Load a file as the server does, and return its predictions if they are the expected ones."""
     fold = load_fold(path, 1, allow_pickle=True)
     predictions = fold.predict(fold.transform(rows.matrix)).reshape(len(rows.matrix), -1)

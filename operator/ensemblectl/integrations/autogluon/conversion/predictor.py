@@ -1,4 +1,8 @@
-"""Converts a `TabularPredictor` to the files and the spec of an ensemble."""
+"""Converts a `TabularPredictor` to the files and the spec of an ensemble.
+
+A predictor returns more than the combination of its models. So the outputs are derived from its problem type, its
+classes, its calibration and its threshold.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ from ensemble_runtime.models.backends.base import Array
 from ensemble_runtime.models.backends.checks import classify_errors, random_rows
 from ensemblectl.integrations.autogluon.commands import ImportedPredictor, PredictorImportRequest
 from ensemblectl.integrations.autogluon.conversion.folds import (
-    Rows,
+    LevelRows,
     Targets,
     describe_versions,
     list_features,
@@ -42,11 +46,13 @@ from ensemblectl.integrations.autogluon.conversion.folds import (
     write_fold,
 )
 from ensemblectl.integrations.autogluon.conversion.graph import Bag, ModelGraph, read_graph
-from ensemblectl.integrations.autogluon.conversion.outputs import build_outputs, read_targets
 
 _GENERATOR_FILE = "feature-generator.autogluon"
 _TRAINING_ROWS = 200
 _MISSING_RATE = 0.15
+_PROBLEM_TYPES = ("binary", "multiclass", "regression", "quantile")
+_THRESHOLD_MARGIN = 1e-30
+"""A manifest's threshold lies strictly between 0 and 1."""
 
 
 def import_predictor(request: PredictorImportRequest) -> ImportedPredictor:
@@ -66,7 +72,7 @@ def import_predictor(request: PredictorImportRequest) -> ImportedPredictor:
 
 def _convert(request: PredictorImportRequest, predictor: Any, name: str) -> ImportedPredictor:
     # 1. Find the models that the result depends on.
-    targets = read_targets(predictor)
+    targets = _read_targets(predictor)
     graph = read_graph(predictor._trainer, name)
     fold_count = sum(len(bag.folds) for bag in graph.bags)
     if fold_count > MAX_MEMBERS:
@@ -97,7 +103,7 @@ def _convert(request: PredictorImportRequest, predictor: Any, name: str) -> Impo
         "options": options,
         "members": members,
         "inputs": [features, *_build_stacked_inputs(graph, targets)],
-        "outputs": build_outputs(predictor, graph),
+        "outputs": _build_outputs(predictor, graph),
         "problemType": predictor.problem_type,
         "fallbacks": fallbacks,
         "unusedModels": [own for own in predictor.model_names() if own not in used],
@@ -135,7 +141,7 @@ def _describe_generator(
     return inputs, content | {"dtypes": dtypes}
 
 
-def _make_rows(predictor: Any, dtypes: Dtypes, sample_rows: Array | None) -> Rows:
+def _make_rows(predictor: Any, dtypes: Dtypes, sample_rows: Array | None) -> LevelRows:
     """Return real rows, and the same values in other combinations with random categories and missing values."""
     parts = [] if sample_rows is None else [sample_rows]
     with suppress(Exception):  # `save_space` and `clone_for_deployment` delete the training data
@@ -152,11 +158,11 @@ def _make_rows(predictor: Any, dtypes: Dtypes, sample_rows: Array | None) -> Row
             values[:] = random.integers(0, max(1, len(dtype.categories)), len(values))
         if is_categorical(dtype) or dtype.kind == "f":
             values[random.random(len(values)) < _MISSING_RATE] = np.nan
-    return Rows(np.concatenate((real, mixed)), dtypes)
+    return LevelRows(np.concatenate((real, mixed)), dtypes)
 
 
 def _write_folds(
-    folder: Path, graph: ModelGraph, rows: Rows, targets: Targets
+    folder: Path, graph: ModelGraph, rows: LevelRows, targets: Targets
 ) -> tuple[list[dict[str, Any]], dict[str, str]]:
     """Return the members, and why models run through AutoGluon's own code, by their name."""
     members = []
@@ -181,7 +187,9 @@ def _write_folds(
     return members, fallbacks
 
 
-def _write_bag(folder: Path, bag: Bag, rows: Rows, targets: Targets) -> tuple[list[dict[str, Any]], Array, str | None]:
+def _write_bag(
+    folder: Path, bag: Bag, rows: LevelRows, targets: Targets
+) -> tuple[list[dict[str, Any]], Array, str | None]:
     """Return a model's members, the mean of their predictions, and why AutoGluon's own code runs any of them."""
     members = []
     written = []
@@ -203,12 +211,12 @@ def _name_member(fold_name: str) -> str:
     return re.sub(r"[^a-z0-9]+", "-", fold_name.lower())[-63:].strip("-")
 
 
-def _add_stacked_columns(rows: Rows, graph: ModelGraph, level: int, means: Mapping[str, Array]) -> Rows:
+def _add_stacked_columns(rows: LevelRows, graph: ModelGraph, level: int, means: Mapping[str, Array]) -> LevelRows:
     """Return the rows that the next level receives."""
     stacked = graph.list_stacked(level)
     names = [column for bag in stacked for column in graph.stack_columns[bag.name]]
     matrix = np.hstack([rows.matrix, *(means[bag.name].astype(np.float32) for bag in stacked)])
-    return Rows(matrix, {**rows.dtypes, **dict.fromkeys(names, np.dtype(np.float32))})
+    return LevelRows(matrix, {**rows.dtypes, **dict.fromkeys(names, np.dtype(np.float32))})
 
 
 def _build_stacked_inputs(graph: ModelGraph, targets: Targets) -> list[dict[str, Any]]:
@@ -223,3 +231,73 @@ def _build_stacked_inputs(graph: ModelGraph, targets: Targets) -> list[dict[str,
         width = len(stack["groups"]) * len(elements)
         inputs.append({"name": f"level{level}", "datatype": "FP32", "shape": [width], "stack": stack})
     return inputs
+
+
+def _read_targets(predictor: Any) -> Targets:
+    """Return how the predictions of a predictor's models relate to its own.
+
+    Raises:
+        ModelInvalidError: The problem type is not supported.
+    """
+    problem_type = predictor.problem_type
+    if problem_type not in _PROBLEM_TYPES:
+        raise ModelInvalidError(f"got the problem type {problem_type}, expected one of {', '.join(_PROBLEM_TYPES)}")
+    if problem_type == "regression":
+        return Targets(1, is_scalar=True)
+    if problem_type == "quantile":
+        return Targets(len(predictor.quantile_levels))
+    if problem_type == "binary":
+        return Targets(2, [0, 1], is_scalar=True)
+
+    # AutoGluon drops rare classes before it trains. If two remain, its models are binary.
+    cleaner = predictor._learner.label_cleaner
+    is_binary = predictor._trainer.problem_type == "binary"
+    certain = np.array([0.0, 1.0]) if is_binary else np.eye(cleaner.num_classes)
+    positions = np.asarray(cleaner.inverse_transform_proba(certain)).argmax(axis=1)
+    return Targets(len(predictor.class_labels), positions.tolist(), is_scalar=is_binary)
+
+
+def _build_outputs(predictor: Any, graph: ModelGraph) -> list[dict[str, Any]]:
+    """Return `spec.outputs`."""
+    prediction = {"name": "prediction", "datatype": "FP32", "kind": "Regression"}
+    if predictor.problem_type == "regression":
+        return [prediction | {"shape": [1]}]
+    if predictor.problem_type == "quantile":
+        # The kind Quantiles would sort crossing quantiles, which AutoGluon does not do.
+        levels = [str(level) for level in predictor.quantile_levels]
+        return [_drop_unset(prediction | {"shape": [len(levels)], "classes": levels, "offsets": graph.offsets})]
+
+    labels = list(predictor.class_labels)
+    is_binary = predictor.problem_type == "binary"
+    probabilities = {
+        "name": "probabilities",
+        "datatype": "FP32",
+        "shape": [len(labels)],
+        "kind": "Binary" if is_binary else "MultiClass",
+        "classes": [str(label) for label in labels],
+        "temperature": graph.temperature,
+    }
+    label = {
+        "name": "label",
+        "datatype": _choose_label_type(labels),
+        "shape": [],
+        "kind": "Label",
+        "of": "probabilities",
+    }
+    threshold = _limit_threshold(predictor.decision_threshold) if is_binary else None
+    return [_drop_unset(probabilities), _drop_unset(label | {"threshold": threshold})]
+
+
+def _choose_label_type(labels: Sequence[Any]) -> str:
+    are_booleans = all(isinstance(label, bool | np.bool_) for label in labels)
+    if are_booleans:
+        return "BYTES" if labels[0] else "BOOL"  # a BOOL label is the index of its class
+    return "INT64" if all(isinstance(label, int | np.integer) for label in labels) else "BYTES"
+
+
+def _limit_threshold(threshold: float) -> float:
+    return float(np.clip(threshold, _THRESHOLD_MARGIN, np.nextafter(1.0, 0.0)))
+
+
+def _drop_unset(fields: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if value is not None}

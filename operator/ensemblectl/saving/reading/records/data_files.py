@@ -13,10 +13,10 @@ import pandas
 from ensemble_runtime.data.tables.file_records import RecordBatch
 from ensemble_runtime.errors import DataError
 from ensemblectl.data.files import read_bytes
+from ensemblectl.data.function_records import read_records
 from ensemblectl.data.readers.formats import (
     TextFormat,
 )
-from ensemblectl.data.records import read_records
 from ensemblectl.data.sources import Source
 from ensemblectl.util.messages import note
 

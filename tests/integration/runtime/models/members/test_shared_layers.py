@@ -26,7 +26,7 @@ from ensemble_runtime.models.engines.tuning_cache import MemoryStore, TuningCach
 from ensemble_runtime.models.members import shared_layers
 from ensemble_runtime.models.members.loader import load_member
 from ensemble_runtime.models.members.shared_layers import SharingGroup, load_sharing_group
-from ensemblectl.running.local.shared_weights import may_share_layers
+from ensemblectl.running.local.profiling import may_share_layers
 from support.frozen_backbones import CLASSES, COLUMNS, WIDTH, describe_file, make_net, make_rows, run_net, save_net
 from support.language_models import write_repository
 from support.saving import softmax

@@ -9,7 +9,7 @@ import pytest
 from fastapi.openapi.models import OpenAPI
 from prometheus_client.parser import text_string_to_metric_families
 
-from ensemblectl.clients.gateway.load_generator import Load, generate_load
+from ensemblectl.clients.gateway.load_generator import LoadOptions, generate_load
 from ensemblectl.clients.gateway.server import discover_model
 from support.load_clock import use_response_clock
 
@@ -47,7 +47,7 @@ def test_model_config_reports_max_length(start: Any, monkeypatch: pytest.MonkeyP
     server = discover_model(f"http://{served.url}")
     assert [tensor.max_length for tensor in server.inputs] == [None, 5]
     use_response_clock(monkeypatch)
-    result = generate_load(server, Load(connections=1, rows=2, seconds=0.1))
+    result = generate_load(server, LoadOptions(connections=1, rows=2, seconds=0.1))
     assert result.requests
 
 

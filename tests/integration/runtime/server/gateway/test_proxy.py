@@ -19,7 +19,7 @@ import tritonclient.grpc
 import tritonclient.http
 
 from ensemblectl.clients.gateway.inference import predict
-from ensemblectl.clients.gateway.load_generator import Load, generate_load
+from ensemblectl.clients.gateway.load_generator import LoadOptions, generate_load
 from ensemblectl.clients.gateway.server import discover_model
 from support.load_clock import use_response_clock
 from support.testbed.processes import Program, free_ports, wait_for
@@ -154,7 +154,7 @@ def test_predict_and_bench_read_responses_without_a_length(
 
     result = predict(server, {"x": rows}, rows_per_request=4, parameters={})
     use_response_clock(monkeypatch)
-    load = generate_load(server, Load(connections=1, rows=1, seconds=1))
+    load = generate_load(server, LoadOptions(connections=1, rows=1, seconds=1))
 
     np.testing.assert_array_equal(result.outputs["y"], rows + 1)
     assert load.requests > 0

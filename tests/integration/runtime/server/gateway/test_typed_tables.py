@@ -20,7 +20,7 @@ from typer.testing import CliRunner
 
 from ensemblectl import Ensemble
 from ensemblectl.cli.main import app
-from ensemblectl.clients.gateway.load_generator import Load, generate_load
+from ensemblectl.clients.gateway.load_generator import LoadOptions, generate_load
 from ensemblectl.clients.gateway.server import discover_model
 from support.browser import Browser
 from support.load_clock import use_response_clock
@@ -297,7 +297,7 @@ def test_synthetic_rows_of_bench_and_openapi_are_valid(table: Table, monkeypatch
         is None
     )
     use_response_clock(monkeypatch)
-    assert generate_load(discover_model(table.url), Load(1, 3, 0.5)).requests
+    assert generate_load(discover_model(table.url), LoadOptions(1, 3, 0.5)).requests
 
 
 @pytest.mark.browser

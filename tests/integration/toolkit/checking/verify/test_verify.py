@@ -20,8 +20,8 @@ from typer.testing import CliRunner
 from ensemble_runtime.checks.samples import Samples, read_samples, write_samples
 from ensemble_runtime.errors import DataError, EnsembleError, StartupError
 from ensemblectl import Ensemble
-from ensemblectl.checking.verify import samples as sample_recording
 from ensemblectl.checking.verify.members import start_server
+from ensemblectl.checking.verify.stored import samples as sample_recording
 from ensemblectl.cli.main import app
 from ensemblectl.util.manifests.files import read_manifest
 from support.file_server import serve_folder

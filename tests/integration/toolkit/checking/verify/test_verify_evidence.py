@@ -16,7 +16,7 @@ import yaml
 from typer.testing import CliRunner, Result
 
 from ensemble_runtime.errors import UnverifiedError, VerificationError
-from ensemblectl.checking.verify import members, records
+from ensemblectl.checking.verify import json_records, members
 from ensemblectl.checking.verify.references.check import check_members
 from ensemblectl.cli.main import app
 from ensemblectl.util.manifests.files import read_manifest
@@ -127,12 +127,12 @@ def test_rows_that_only_the_library_rejects_fail_and_so_do_other_results_for_rec
     assert "library rejects (2, 5, 8" in str(result.exception)
     assert json.loads(result.stdout)["records"]["result"] == "match"
 
-    send = records.post_json
+    send = json_records.post_json
 
     def send_with_fault(base: str, path: str, document: Any) -> Any:
         return send(base, path, {"instances": [record | {"age": 0} for record in document["instances"]]})
 
-    monkeypatch.setattr(records, "post_json", send_with_fault)
+    monkeypatch.setattr(json_records, "post_json", send_with_fault)
     assert "(JSON records): differs" in run("verify", pinned, "--data", "rows.csv", error=VerificationError).stdout
 
 

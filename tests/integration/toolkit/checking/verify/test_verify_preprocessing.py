@@ -17,7 +17,7 @@ import yaml
 from PIL import Image
 from scipy.special import softmax
 
-from ensemblectl.checking.verify import photo_alternatives
+from ensemblectl.checking.verify.photos import alternatives
 from ensemblectl.checking.verify.rows import RowSource
 from ensemblectl.checking.verify.run import VerifyOptions, verify_manifest
 from ensemblectl.data.inputs import DataOptions
@@ -28,7 +28,7 @@ Preprocess = Callable[[Path, int], Any]
 @pytest.fixture(autouse=True)
 def _work_without_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(photo_alternatives, "_MAX_SECONDS", math.inf)
+    monkeypatch.setattr(alternatives, "_MAX_SECONDS", math.inf)
 
 
 def write_notebook_results(
@@ -131,7 +131,7 @@ def test_suggested_range_of_a_float_input_passes_verification() -> None:
 def test_alternative_that_matches_only_some_photos_is_not_named(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], seconds: float, message: str
 ) -> None:
-    monkeypatch.setattr(photo_alternatives, "_MAX_SECONDS", seconds)
+    monkeypatch.setattr(alternatives, "_MAX_SECONDS", seconds)
     write_notebook_results(lambda path, side: read_with_opencv(path, side) * (path.stem != "2"))
     report = verify(init("--image", "any", "--normalize", "imagenet"))
     assert report.is_mismatch and report.expected_cause is None

@@ -16,8 +16,8 @@ from ensemble_runtime.checks.requests import ClockUse, RowBatch, StoredRequest
 from ensemble_runtime.checks.samples import Samples, read_samples, write_samples
 from ensemble_runtime.errors import EnsembleError, VerificationError
 from ensemblectl import Ensemble
-from ensemblectl.checking.verify.samples import store_samples
-from ensemblectl.checking.verify.steps import replay_transforms
+from ensemblectl.checking.verify.stored.samples import store_samples
+from ensemblectl.checking.verify.stored.steps import replay_transforms
 from ensemblectl.cli.main import app
 from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.saving.writing.samples import build_samples

@@ -25,9 +25,9 @@ from sklearn.preprocessing import OneHotEncoder
 from ensemble_runtime.checks.comparison import Comparison
 from ensemble_runtime.checks.samples import Samples, read_samples
 from ensemble_runtime.errors import ModelInvalidError
-from ensemblectl.checking.verify.commands import MemberCheck, Outcome, UnverifiedReason
+from ensemblectl.checking.verify.commands import CheckStatus, MemberCheck, UnverifiedReason
 from ensemblectl.checking.verify.report import VerificationReport
-from ensemblectl.checking.verify.samples import store_samples
+from ensemblectl.checking.verify.stored.samples import store_samples
 from ensemblectl.checking.verify.training import apply_training_versions
 from ensemblectl.running.local.training.requirements import merge_versions
 from ensemblectl.running.local.training.selection import list_trained_models
@@ -76,20 +76,20 @@ def test_member_is_unverified_with_one_warning_and_gets_no_samples(folder: Path,
     finished = run(ENSEMBLECTL, "verify", file, "--data", "rows.csv", "--write", "--output", "json", cwd=folder)
 
     (member,) = json.loads(finished.stdout)["members"]
-    assert (member["result"], member["reason"]) == (Outcome.UNVERIFIED, UnverifiedReason.OTHER_VERSIONS)
+    assert (member["result"], member["reason"]) == (CheckStatus.UNVERIFIED, UnverifiedReason.OTHER_VERSIONS)
     (warning,) = [line for line in finished.stderr.splitlines() if "1.5.2" in line]
     assert sklearn.__version__ in warning and "--training-env" in warning
     assert not read_samples(folder / "older.samples.npz").members
 
 
-@pytest.mark.parametrize(("error", "outcome"), [(0, Outcome.VERIFIED), (0.1, Outcome.DIFFERS)])
-def test_samples_from_training_decide(folder: Path, samples: Samples, error: float, outcome: Outcome) -> None:
+@pytest.mark.parametrize(("error", "outcome"), [(0, CheckStatus.VERIFIED), (0.1, CheckStatus.DIFFERS)])
+def test_samples_from_training_decide(folder: Path, samples: Samples, error: float, outcome: CheckStatus) -> None:
     samples.batches[0].outputs["churn"]["probabilities"] += error
 
     report, kept = apply_training_versions(read_manifest(write_older_manifest(folder, samples)), REPORT, samples)
 
     assert report.outcome is outcome
-    assert (kept is None) is (outcome is Outcome.DIFFERS)
+    assert (kept is None) is (outcome is CheckStatus.DIFFERS)
 
 
 def test_samples_of_another_file_prove_nothing(folder: Path, samples: Samples) -> None:
@@ -97,7 +97,7 @@ def test_samples_of_another_file_prove_nothing(folder: Path, samples: Samples) -
 
     report, _ = apply_training_versions(read_manifest(write_older_manifest(folder, stale)), REPORT, None)
 
-    assert report.outcome is Outcome.UNVERIFIED
+    assert report.outcome is CheckStatus.UNVERIFIED
 
 
 def test_expected_predictions_prove_the_member_or_blame_the_version(folder: Path, samples: Samples) -> None:
@@ -107,8 +107,8 @@ def test_expected_predictions_prove_the_member_or_blame_the_version(folder: Path
     proven, _ = apply_training_versions(manifest, replace(REPORT, expected=[MATCH]), None)
     differing, _ = apply_training_versions(manifest, replace(REPORT, expected=[mismatch]), None)
 
-    assert proven.members[0].outcome is Outcome.VERIFIED
-    assert differing.members[0].outcome is Outcome.UNVERIFIED
+    assert proven.members[0].outcome is CheckStatus.VERIFIED
+    assert differing.members[0].outcome is CheckStatus.UNVERIFIED
     assert "1.5.2" in differing.expected_cause
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from ensemblectl.cluster.push.images.containers import run_in_image
+from ensemblectl.cluster.push.images.check import run_in_image
 from ensemblectl.util.choices import ImageBuilder, ImagePlatform
 from support.built_images import LAZY_PACKAGE, WHALES, remove_images, write_manifest_without
 from support.main_job import Workspace, read_json

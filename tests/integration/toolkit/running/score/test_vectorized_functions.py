@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 import ensemblectl
 from ensemblectl.cli.main import app
-from ensemblectl.running.score import records as scoring_records
+from ensemblectl.running.score import record_stream
 
 FIRST_ID = 2**53 + 1
 REJECTED, CRASHING = -1.0, -2.0
@@ -129,8 +129,8 @@ def test_nan_in_a_result_leaves_its_other_values(score):
 
 
 def test_expensive_function_continues_on_a_server(score, monkeypatch):
-    monkeypatch.setattr(scoring_records, "_DIRECT_SECONDS", 0)
-    monkeypatch.setattr(scoring_records, "_CHEAP_ROW_SECONDS", 0)
+    monkeypatch.setattr(record_stream, "_DIRECT_SECONDS", 0)
+    monkeypatch.setattr(record_stream, "_CHEAP_ROW_SECONDS", 0)
     orders = make_orders(1000)
     orders.loc[900, "amount"] = 0.0
 

@@ -34,7 +34,7 @@ from typer.testing import CliRunner
 from ensemble_operator.planner import given_plan
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.cli.main import app
-from ensemblectl.running.local import plan_trials
+from ensemblectl.running.local import plan_selection
 from ensemblectl.running.local.planning import prepare_planning
 from support.fixed_profiles import pin_plan
 from support.load_clock import use_response_clock
@@ -366,15 +366,15 @@ def test_measured_plan_is_cached_and_served(ensemblectl: Run, up: Up, tmp_path: 
 @pytest.fixture
 def short_trials(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the plan trials."""
-    monkeypatch.setattr(plan_trials, "_TRIAL_SECONDS", 0.5)
+    monkeypatch.setattr(plan_selection, "_TRIAL_SECONDS", 0.5)
     use_response_clock(monkeypatch)
 
 
-def trials(manifest: Path, *sizes: int) -> list[plan_trials.PlanTrial]:
+def trials(manifest: Path, *sizes: int) -> list[plan_selection.PlanTrial]:
     """Run trials of one member on one device at these batch sizes."""
     prepared = prepare_planning(manifest, [])
     plans = [given_plan(prepared.problem, {("local", "sim0", "a"): size}) for size in sizes]
-    return plan_trials.run_trials(prepared, plans)
+    return plan_selection.run_trials(prepared, plans)
 
 
 @pytest.mark.extended

@@ -12,7 +12,7 @@ from ensemble_runtime.checks.samples import REPLICA_REQUESTS, read_samples
 from ensemble_runtime.errors import ManifestError
 from ensemblectl.cluster.push.cluster_manifest import check_required_variables
 from ensemblectl.cluster.push.files import SAMPLES_FIELD, collect_bundles
-from ensemblectl.cluster.push.samples import reduce_samples
+from ensemblectl.cluster.push.run import reduce_samples
 from ensemblectl.util.manifests.files import read_manifest
 from support.projects import Project
 from support.saving import post_record, read_spec, serve

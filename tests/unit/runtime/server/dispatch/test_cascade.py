@@ -32,7 +32,7 @@ from ensemble_runtime.server.dispatch.port import (
     Verdict,
 )
 from ensemblectl.checking.tuning.cascade_tuning import CascadeTuner
-from ensemblectl.checking.tuning.configurations import Option
+from ensemblectl.checking.tuning.configurations import MemberOption
 from support.evaluation import make_config
 
 CLASSES = 3
@@ -213,7 +213,7 @@ def test_rows_reach_the_members_that_evaluation_predicts(loop: asyncio.AbstractE
     values = said(np.random.default_rng(8), 60, 1.0)
     known = EvaluatedMembers(values, (1.0,) * len(NAMES), Combination(rule=Rule.SOFT_VOTE))
     config = make_config({"shape": values.shape[2:]}, members=NAMES, rule=Rule.SOFT_VOTE)
-    tuner = CascadeTuner(config, [[Option(1.0, [own])] for own in values], [[own] for own in values], certainty)
+    tuner = CascadeTuner(config, [[MemberOption(1.0, [own])] for own in values], [[own] for own in values], certainty)
     plans = [plan for _, _, plan in tuner.list_estimates((0,) * len(NAMES)) if plan.stages]
     stopped = set()
     for plan in plans[:: 1 + len(plans) // 30]:

@@ -10,9 +10,8 @@ import pytest
 from PIL import Image
 from rich.console import Console
 
-from ensemblectl.checking.evaluate.breakdown_rendering import render_breakdown_html
+from ensemblectl.checking.evaluate.breakdown_rendering import make_thumbnails, render_breakdown_html
 from ensemblectl.checking.evaluate.rendering import render_evaluation
-from ensemblectl.checking.evaluate.worst_files import make_thumbnails
 from ensemblectl.data.images import ImageFolder
 from ensemblectl.util.messages import format_duration
 

@@ -18,7 +18,7 @@ from ensemble_runtime.models.evaluation.agreement import is_established
 from ensemble_runtime.models.evaluation.cascade_simulation import simulate_cascade
 from ensemble_runtime.models.evaluation.selection import MemberPredictions
 from ensemblectl.checking.evaluate.cascade_fitting import CascadeFitter
-from ensemblectl.checking.tuning.configurations import Configuration, Option
+from ensemblectl.checking.tuning.configurations import Configuration, MemberOption
 from ensemblectl.checking.tuning.precision import count_rows_needed
 from support.evaluation import make_config
 
@@ -39,7 +39,7 @@ def find_thresholds(
     truth: NDArray[np.int64] | None = None,
 ) -> CalibratedCascade:
     config = make_config({"shape": [CLASSES]}, members="abcdef", rule=outputs.combination.rule)
-    options = [Option(seconds, [values]) for seconds, values in zip(costs, outputs.values, strict=True)]
+    options = [MemberOption(seconds, [values]) for seconds, values in zip(costs, outputs.values, strict=True)]
     fitter = CascadeFitter(config, options, truth, agreement)
     cascade = fitter.fit(agreement, keeps_accuracy=truth is not None)
     _, loads = fitter.simulate(cascade)

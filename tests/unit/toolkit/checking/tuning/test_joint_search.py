@@ -13,8 +13,8 @@ from scipy.special import softmax
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.models.evaluation.agreement import OutputAgreement, Outputs
-from ensemblectl.checking.tuning.configurations import Configuration, Option, Simulator, find_frontier
-from ensemblectl.checking.tuning.held_out_test import HeldOutTest, Labels, Outcome, choose_step, judge_steps
+from ensemblectl.checking.tuning.configurations import Configuration, MemberOption, Simulator, find_frontier
+from ensemblectl.checking.tuning.held_out_test import HeldOutComparison, HeldOutTest, Labels, choose_step, judge_steps
 from ensemblectl.checking.tuning.joint_search import SearchProblem, order_configurations
 from ensemblectl.checking.tuning.precision import split_rows
 from support.evaluation import make_config
@@ -45,7 +45,7 @@ class Population:
     def search(self, rows: Any, *, precisions: bool = True, members: bool = True, cascade: bool = True) -> Any:
         expected, _ = self.serve(None, rows)
         options = [
-            [Option(seconds / INT8_SPEEDUP**v, [own[v][rows]]) for v in range(1 + precisions)]
+            [MemberOption(seconds / INT8_SPEEDUP**v, [own[v][rows]]) for v in range(1 + precisions)]
             for seconds, own in zip(self.seconds, self.outputs, strict=True)
         ]
         agreement = OutputAgreement(self.config, 0.05, expected)
@@ -174,17 +174,19 @@ def test_loss_on_the_labels_fails_a_step_that_agrees() -> None:
     assert outcome.describe()["agreementLowerBound"] > TARGET and judge_steps([outcome], TARGET) == ["worse"]
 
 
-@pytest.mark.parametrize(("ending", "verdict"), [(Outcome(1000, 100), "disagrees"), (None, "failed")])
-def test_no_step_is_chosen_after_one_whose_agreement_is_not_established(ending: Outcome | None, verdict: str) -> None:
-    good = Outcome(1000, 0)
-    worse = Outcome(1000, 3, is_worse=True, is_cascade=True)
+@pytest.mark.parametrize(("ending", "verdict"), [(HeldOutComparison(1000, 100), "disagrees"), (None, "failed")])
+def test_no_step_is_chosen_after_one_whose_agreement_is_not_established(
+    ending: HeldOutComparison | None, verdict: str
+) -> None:
+    good = HeldOutComparison(1000, 0)
+    worse = HeldOutComparison(1000, 3, is_worse=True, is_cascade=True)
     verdicts = judge_steps([worse, good, worse, ending, good], TARGET)
     assert verdicts == ["worse", "passed", "worse", verdict]
     assert choose_step(verdicts) == 1
 
 
 def test_cascade_just_before_a_loss_of_accuracy_is_not_chosen() -> None:
-    outcomes = [Outcome(1000, changes, is_worse=changes > 6, is_cascade=True) for changes in (3, 6, 9)]
+    outcomes = [HeldOutComparison(1000, changes, is_worse=changes > 6, is_cascade=True) for changes in (3, 6, 9)]
     assert judge_steps(outcomes, TARGET) == ["passed", "marginal", "worse"]
     assert judge_steps(outcomes[:2], TARGET) == ["passed", "passed"]
 

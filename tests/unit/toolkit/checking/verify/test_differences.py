@@ -10,10 +10,10 @@ from ensemble_runtime.checks.differences import ValuePair, summarize_differences
 from ensemble_runtime.checks.tolerances import Tolerance
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.errors import DataError
-from ensemblectl.checking.verify.expected import pair_with_expected
-from ensemblectl.checking.verify.expected_files import locate_rows
+from ensemblectl.checking.verify.expected.comparison import pair_with_expected
+from ensemblectl.checking.verify.expected.files import locate_rows
 from ensemblectl.checking.verify.rows import SelectedRows
-from ensemblectl.checking.verify.samples import choose_sample_rows
+from ensemblectl.checking.verify.stored.samples import choose_sample_rows
 from ensemblectl.data.file_layout import Item
 
 POSITIVE = np.array([0.2, 0.9, 0.6])

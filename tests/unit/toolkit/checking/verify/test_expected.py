@@ -10,14 +10,13 @@ import pytest
 from ensemble_runtime.checks.differences import ValuePair
 from ensemble_runtime.checks.tolerances import Tolerance
 from ensemble_runtime.config import TensorSpec
-from ensemblectl.checking.verify.causes import explain_mismatch
-from ensemblectl.checking.verify.expected import pair_with_expected
-from ensemblectl.checking.verify.expected_files import read_expected
+from ensemblectl.checking.verify.expected.comparison import explain_mismatch, pair_with_expected
+from ensemblectl.checking.verify.expected.files import read_expected
 from ensemblectl.checking.verify.item_results import compare_pair
 from ensemblectl.checking.verify.rows import Arrays, SelectedRows
 from ensemblectl.clients.gateway.server import ServedModel
 from ensemblectl.data.files import TextFormat
-from ensemblectl.running.predict.run import Predictions
+from ensemblectl.running.predict.run import FilePredictions
 from support.vision import BOXES
 
 SCORES = {"name": "y", "datatype": "FP32", "shape": [2], "kind": "MultiClass", "classes": ["+", "-"]}
@@ -38,7 +37,7 @@ def test_saved_predictions_are_read_back(tmp_path: Path, kind: str, suffix: str,
     specs = {fields["name"]: TensorSpec.model_validate(fields) for fields in declarations}
     server = ServedModel("", "e", (), 8, None, outputs=specs)
     file = tmp_path / f"saved{suffix}"
-    Predictions(server, outputs, names, {}).save(file)
+    FilePredictions(server, outputs, names, {}).save(file)
     rows = SelectedRows({}, np.array([1, 2]), 3, names=dict(enumerate(names)))
     expected = read_expected(file, server, rows, TextFormat())
 

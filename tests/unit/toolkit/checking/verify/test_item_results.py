@@ -8,7 +8,7 @@ import pytest
 from ensemble_runtime.checks.tolerances import Tolerance
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.errors import DataError
-from ensemblectl.checking.verify.expected import pair_with_expected
+from ensemblectl.checking.verify.expected.comparison import pair_with_expected
 from ensemblectl.checking.verify.item_results import compare_pair, measure_difference
 from support.vision import BOXES, SCORES, declare_mask
 

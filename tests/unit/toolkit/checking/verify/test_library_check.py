@@ -29,10 +29,10 @@ from ensemble_runtime.checks.tolerances import Tolerance
 from ensemble_runtime.config import Combination, Member, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
 from ensemblectl.checking.verify.commands import (
-    DataFile,
+    CheckStatus,
     LibraryCheckRequest,
     MemberCheck,
-    Outcome,
+    RowsFile,
     UnverifiedReason,
 )
 from ensemblectl.checking.verify.references.check import check_members
@@ -55,7 +55,7 @@ def check(
         inputs=inputs or [TensorSpec(name="x", datatype="FP32", shape=(3,))],
         outputs=outputs,
         combination=Combination(),
-        data=DataFile(path=data, row_count=rows, rows=tuple(range(rows))),
+        data=RowsFile(path=data, row_count=rows, rows=tuple(range(rows))),
         served=data.with_name("served.npz"),
         tolerances={"m": Tolerance(1e-4)},
     )
@@ -64,7 +64,7 @@ def check(
 
 
 def is_match(result: MemberCheck) -> bool:
-    return result.outcome is Outcome.VERIFIED
+    return result.outcome is CheckStatus.VERIFIED
 
 
 def write_csv(table: pd.DataFrame, folder: Path, **options) -> Path:
@@ -322,7 +322,7 @@ def test_labels_are_compared_with_predict(library, tmp_path):
     assert is_match(check(*arguments, {"y": probabilities, "label": model.predict(table)}, outputs=declare_label()))
     assert check(*arguments, moved, outputs=declare_label()).is_mismatch
     result = check(*arguments, moved, outputs=declare_label(threshold=0.9))
-    assert result.outcome is Outcome.UNVERIFIED
+    assert result.outcome is CheckStatus.UNVERIFIED
     assert "`threshold`" in result.cause
 
 
@@ -344,10 +344,10 @@ def test_orders_that_only_the_manifest_states_are_unverified(tmp_path):
     assert is_match(check(*arguments, right, columns=list(table)))
 
     result = check(*arguments, model.predict_proba(table.to_numpy()[:, ::-1]), columns=list(table)[::-1])
-    assert result.outcome is Outcome.UNVERIFIED
+    assert result.outcome is CheckStatus.UNVERIFIED
     named = [BINARY.model_copy(update={"classes": ("no", "yes")})]
     assert is_match(check(*arguments, right, outputs=named))
-    assert check(*arguments, right[:, ::-1], outputs=named, classes=("yes", "no")).outcome is Outcome.UNVERIFIED
+    assert check(*arguments, right[:, ::-1], outputs=named, classes=("yes", "no")).outcome is CheckStatus.UNVERIFIED
 
 
 def test_class_name_that_the_model_lacks_is_unverified(tmp_path):
@@ -357,7 +357,7 @@ def test_class_name_that_the_model_lacks_is_unverified(tmp_path):
     result = check(
         dump(model, tmp_path), "SKLearn", write_csv(table, tmp_path), model.predict_proba(table), outputs=outputs
     )
-    assert result.outcome is Outcome.UNVERIFIED
+    assert result.outcome is CheckStatus.UNVERIFIED
 
 
 @pytest.mark.lengthy

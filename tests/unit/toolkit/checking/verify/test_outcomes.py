@@ -65,7 +65,7 @@ def get_exit_code(function, *arguments, **options):
     ],
 )
 def test_exit_codes(monkeypatch, member, fields, code, strict_code):
-    verification = run.Verification(apply_own_results(VerificationReport(9, 10, [VERIFIED, member], **fields)))
+    verification = run.ManifestVerification(apply_own_results(VerificationReport(9, 10, [VERIFIED, member], **fields)))
     monkeypatch.setattr(run, "verify_manifest", lambda *_: verification)
     monkeypatch.setattr(run, "_verify", lambda *_: verification)
     monkeypatch.setattr(run, "_count_init_rows", lambda _: 9)

@@ -18,8 +18,8 @@ from ensemblectl.cli.output import OutputFormat
 from ensemblectl.clients.gateway.inference import InferenceResult, validate_inputs
 from ensemblectl.clients.gateway.server import ServedModel, TensorMetadata
 from ensemblectl.data.readers import arrow_tables, json_tables
-from ensemblectl.running.score import pipeline
 from ensemblectl.running.score import run as scoring_run
+from ensemblectl.running.score import tensor_stream
 from ensemblectl.running.score.options import ScoreOptions
 
 
@@ -56,7 +56,7 @@ def score(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
     monkeypatch.setattr(scoring_run, "read_manifest", lambda _: manifest)
     monkeypatch.setattr(scoring_run, "describe_model", lambda *_: ServedModel("", "echo", (), 1, None))
     monkeypatch.setattr(scoring_run, "describe_run", lambda *_: {})
-    monkeypatch.setattr(pipeline, "predict", echo)
+    monkeypatch.setattr(tensor_stream, "predict", echo)
     monkeypatch.setattr(csv_rows, "_BATCH_CELLS", 60)
     monkeypatch.setattr(csv_rows, "_MIN_BATCH_ROWS", 1)
     monkeypatch.setattr(json_tables, "_BATCH_CHARACTERS", 500)

@@ -16,7 +16,7 @@ from ensemblectl.clients.gateway.server import ServedModel, TensorMetadata
 from ensemblectl.data.file_layout import Item
 from ensemblectl.data.inputs import DataOptions
 from ensemblectl.data.items import is_item_data, list_items, to_file_inputs
-from ensemblectl.data.result_files import ResultWriter
+from ensemblectl.data.result_files import ResultFileWriter
 from ensemblectl.running.score.dataset import split_items
 from ensemblectl.running.score.parts import PartStore
 
@@ -66,7 +66,7 @@ def test_arrays_are_sent_as_tensors(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("largest", "path"), [(255, "a.png"), (256, "a.npy")])
 def test_mask_is_a_png_only_if_its_labels_fit(largest: int, path: str) -> None:
     written = {}
-    stored = ResultWriter(SERVER, ["mask"]).store("a", {"mask": np.array([[[0, largest]]])}, written.__setitem__)
+    stored = ResultFileWriter(SERVER, ["mask"]).store("a", {"mask": np.array([[[0, largest]]])}, written.__setitem__)
 
     assert stored["mask"].tolist() == list(written) == [path]
 
@@ -74,7 +74,7 @@ def test_mask_is_a_png_only_if_its_labels_fit(largest: int, path: str) -> None:
 @pytest.mark.parametrize("stem", ["../outside", "/outside", "taken"])
 def test_result_neither_leaves_the_folder_nor_replaces_another(stem: str) -> None:
     written = {}
-    writer = ResultWriter(SERVER, ["mask"])
+    writer = ResultFileWriter(SERVER, ["mask"])
     outputs = {"mask": np.zeros((1, 2, 2), np.int32)}
     writer.store("taken", outputs, written.__setitem__)
 

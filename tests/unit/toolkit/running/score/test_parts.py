@@ -18,7 +18,7 @@ from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.filesystems import StorageError
 from ensemblectl.running.score import parts
 from ensemblectl.running.score.dataset import Dataset, RowError, WorkUnit
-from ensemblectl.running.score.parts import OutputMismatchError, PartStore, Shard, Totals
+from ensemblectl.running.score.parts import OutputMismatchError, PartStore, Totals, UnitShard
 
 UNITS = tuple(WorkUnit((), "parquet", 3, 3 * i, index=i, weight=3) for i in range(6))
 DATASET = Dataset(UNITS, 18, False, False, "inputs")
@@ -52,7 +52,7 @@ def test_killed_and_overlapping_attempts_leave_every_row_once(
     out: str, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng, publish = random.Random(seed), parts.publish
-    stores = [PartStore.open(out, DATASET, IDENTITY, shard=Shard(i % 2, 2)) for i in range(6)]
+    stores = [PartStore.open(out, DATASET, IDENTITY, shard=UnitShard(i % 2, 2)) for i in range(6)]
 
     def publish_or_die(*arguments: object) -> None:
         if rng.random() < 0.3:
@@ -78,7 +78,7 @@ def test_success_marker_needs_all_shards(out: str) -> None:
     filesystem, path = fsspec.url_to_fs(out)
     for number in range(3):
         assert not filesystem.exists(f"{path}/_SUCCESS")
-        store = PartStore.open(out, DATASET, IDENTITY, shard=Shard(number, 3))
+        store = PartStore.open(out, DATASET, IDENTITY, shard=UnitShard(number, 3))
         assert [unit.index for unit in store.pending] == [number, number + 3]
         for unit in store.pending:
             score(store, unit, {0, 1, 2})
@@ -132,4 +132,4 @@ def test_folder_with_other_files_is_rejected(tmp_path: Path) -> None:
 @pytest.mark.parametrize("text", ["3/3", "1", "-1/2", "0/0"])
 def test_invalid_shard_is_rejected(text: str) -> None:
     with pytest.raises(DataError, match="--shard"):
-        Shard.parse(text)
+        UnitShard.parse(text)

@@ -20,7 +20,7 @@ from ensemblectl.clients.gateway.inference import validate_inputs
 from ensemblectl.clients.gateway.server import ServedModel, TensorMetadata
 from ensemblectl.data.files import read_rows, save_outputs
 from ensemblectl.running.predict.rendering import _format_heading, format_row
-from ensemblectl.running.predict.run import Predictions, mask_labels_of_nan_rows
+from ensemblectl.running.predict.run import FilePredictions, mask_labels_of_nan_rows
 
 NAMED = TensorMetadata("x", Datatype.FP32, (3,), columns=("rooms", "floor_area", "age"))
 BOXES = np.array([[[1, 2, 3, 4, 0.75, 1], [0] * 6], [[0] * 6] * 2], np.float32)
@@ -98,7 +98,7 @@ def test_saved_table_contains_no_formulas(tmp_path: Path, capsys: pytest.Capture
 def test_detections_are_saved_as_one_line_per_box(tmp_path: Path) -> None:
     server = ServedModel("", "m", (), 1, None, None, {"y": ("cat", "dog")}, {"y": output("Detection", 2, 6)})
     for name, boxes in (("a.csv", BOXES), ("none.csv", BOXES[1:]), ("a.jsonl", BOXES)):
-        Predictions(server, {"y": boxes}, ["a.png", "b.png"], {}).save(tmp_path / name)
+        FilePredictions(server, {"y": boxes}, ["a.png", "b.png"], {}).save(tmp_path / name)
     assert (
         tmp_path / "a.csv"
     ).read_text() == "file,row,x1,y1,x2,y2,score,class,name\na.png,0,1.0,2.0,3.0,4.0,0.75,1,dog\n"

@@ -20,7 +20,7 @@ import pytest
 from ensemble_runtime.errors import DataError
 from ensemblectl.data import ids as id_types
 from ensemblectl.running.local.runtime_log import filter_log
-from ensemblectl.running.score import pipeline
+from ensemblectl.running.score import tensor_stream
 from ensemblectl.running.score.parts import RowCountError
 
 NAN = float("nan")
@@ -212,13 +212,13 @@ def test_damaged_part_or_record_is_computed_again(score: Any, damaged: str) -> N
 
 
 def test_row_that_the_reader_loses_fails_the_run(score: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    read_unit = pipeline.read_unit
+    read_unit = tensor_stream.read_unit
 
     def forget_errors(*arguments: Any) -> Iterator[Any]:
         return ((replace(batch, errors={}), selection) for batch, selection in read_unit(*arguments))
 
     write("a.csv", "a,b\n1,2\n3\n5,6\n")
-    monkeypatch.setattr(pipeline, "read_unit", forget_errors)
+    monkeypatch.setattr(tensor_stream, "read_unit", forget_errors)
     with pytest.raises(RowCountError):
         score()
     assert not list(Path("out").glob("[p_][aS]*"))
@@ -226,7 +226,7 @@ def test_row_that_the_reader_loses_fails_the_run(score: Any, monkeypatch: pytest
 
 def test_row_that_is_neither_scored_nor_listed_fails_the_run(score: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     write("a.csv", "a,b\n1,2\nx,4\n5,6\n")
-    monkeypatch.setattr(pipeline.Pipeline, "_add_error", lambda *_: None)
+    monkeypatch.setattr(tensor_stream.TensorStream, "_add_error", lambda *_: None)
     with pytest.raises(RowCountError, match="expected 3"):
         score()
     assert not Path("out/_SUCCESS").exists()

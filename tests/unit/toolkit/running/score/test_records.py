@@ -22,10 +22,10 @@ from ensemblectl.clients.gateway.server import ServedModel, TensorMetadata
 from ensemblectl.data.ids import resolve_id_schema
 from ensemblectl.running.score import streaming
 from ensemblectl.running.score.dataset import list_dataset
-from ensemblectl.running.score.functions import CallOutcome, FunctionTraits
+from ensemblectl.running.score.functions import FunctionTraits, ScoredRows
 from ensemblectl.running.score.options import ScoreOptions
 from ensemblectl.running.score.parts import PartStore
-from ensemblectl.running.score.records import BatchSizer, RecordStream
+from ensemblectl.running.score.record_stream import BatchSizer, RecordStream
 from ensemblectl.util.choices import ScoreFormat
 from support.seeds import read_seed
 
@@ -52,8 +52,8 @@ class CountingRunner:
         self.calls.append(number)
         self.on_record()
         if number < 0:
-            return CallOutcome(part, reason="negative")
-        return CallOutcome(part, [JsonResults({}, {}, rows=[self._function(number)])])
+            return ScoredRows(part, reason="negative")
+        return ScoredRows(part, [JsonResults({}, {}, rows=[self._function(number)])])
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config import TensorSpec
-from ensemblectl.checking.verify.commands import DataFile
+from ensemblectl.checking.verify.commands import RowsFile
 from ensemblectl.checking.verify.references.libraries.base import Array, ReferenceFailedError, Subject
 
 _REMEDY = "pass a plain CSV or Parquet file"
@@ -21,7 +21,7 @@ _REMEDY = "pass a plain CSV or Parquet file"
 class UserRows:
     """The whole content of the user's file."""
 
-    file: DataFile
+    file: RowsFile
     frame: Any = None
     """A table, with the types that pandas gives it."""
     cells: Any = None
@@ -76,7 +76,7 @@ class ColumnOrder:
         )
 
 
-def make_array_rows(file: DataFile, arrays: dict[str, Array], inputs: Sequence[TensorSpec]) -> UserRows:
+def make_array_rows(file: RowsFile, arrays: dict[str, Array], inputs: Sequence[TensorSpec]) -> UserRows:
     """Return the rows of some arrays, with a table of those whose columns have names."""
     columns = {name: values for name, values in arrays.items() if values.ndim == 1}
     for spec in inputs:

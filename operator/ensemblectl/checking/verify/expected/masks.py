@@ -11,7 +11,7 @@ from ensemble_runtime.checks.comparators import compare_labels
 from ensemble_runtime.checks.comparison import Comparison
 from ensemble_runtime.checks.tolerances import AFFINE_MILLIMETRES, MASK_FILES
 from ensemble_runtime.errors import DataError
-from ensemblectl.checking.verify.expected import MissingResultError
+from ensemblectl.checking.verify.expected.comparison import MissingResultError
 from ensemblectl.checking.verify.rows import SelectedRows
 from ensemblectl.clients.gateway.inference import predict
 from ensemblectl.clients.gateway.server import ServedModel

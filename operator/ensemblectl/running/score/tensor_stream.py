@@ -31,7 +31,7 @@ from ensemblectl.data.items import to_file_inputs
 from ensemblectl.data.listing import DataFile
 from ensemblectl.data.path_columns import convert_table
 from ensemblectl.data.readers.values import take_rows
-from ensemblectl.data.result_files import ResultWriter, list_large_outputs
+from ensemblectl.data.result_files import ResultFileWriter, list_large_outputs
 from ensemblectl.data.sources import resolve_schema
 from ensemblectl.errors import ServerRefusedError
 from ensemblectl.running.local.private_server import OfflineServer
@@ -47,7 +47,7 @@ from ensemblectl.running.score.dataset import (
 from ensemblectl.running.score.functions import FunctionTraits
 from ensemblectl.running.score.options import ScoreOptions
 from ensemblectl.running.score.parts import PartStore
-from ensemblectl.running.score.streaming import BatchResult, Job, UnitStream
+from ensemblectl.running.score.streaming import Job, ScoredBatch, UnitStream
 
 Arrays = Mapping[str, NDArray[Any]]
 
@@ -72,7 +72,7 @@ class _Batch:
     """The name of each row's result files, if the rows are items."""
 
 
-class Pipeline(UnitStream):
+class TensorStream(UnitStream):
     """Decodes and predicts the batches."""
 
     def __init__(
@@ -177,8 +177,8 @@ class Pipeline(UnitStream):
         part_keys = {column: values[part] for column, values in keys.items()}
         return _Batch(len(numbers), part_keys, decode, lambda row: (name, int(numbers[row])))
 
-    def _score_batch(self, batch: _Batch) -> BatchResult:
-        result = BatchResult(rows_read=batch.size + len(batch.errors))
+    def _score_batch(self, batch: _Batch) -> ScoredBatch:
+        result = ScoredBatch(rows_read=batch.size + len(batch.errors))
         for error in batch.errors:
             self._add_error(result, error)
         if batch.size:
@@ -191,7 +191,7 @@ class Pipeline(UnitStream):
         with self._explaining:
             return to_columns(explain_rows(self._model, inputs, self._options.explain, is_private=True))
 
-    def _score_rows(self, batch: _Batch, start: int, stop: int, result: BatchResult) -> None:
+    def _score_rows(self, batch: _Batch, start: int, stop: int, result: ScoredBatch) -> None:
         rows = slice(start, stop)
 
         def report_item(done: float, total: int) -> None:
@@ -231,7 +231,7 @@ class Pipeline(UnitStream):
             self._score_rows(batch, start, middle := (start + stop) // 2, result)
             self._score_rows(batch, middle, stop, result)
 
-    def _store_large_outputs(self, batch: _Batch, row: int, outputs: Arrays, result: BatchResult) -> Arrays:
+    def _store_large_outputs(self, batch: _Batch, row: int, outputs: Arrays, result: ScoredBatch) -> Arrays:
         """Write the result files of a batch of one row, and return the outputs for the part."""
         if self._result_writer is None:
             return outputs
@@ -244,11 +244,11 @@ class Pipeline(UnitStream):
         return self._result_writer.store(stem, outputs, write)
 
 
-def _create_result_writer(model: ServedModel, dataset: Dataset, requested: Sequence[str]) -> ResultWriter | None:
+def _create_result_writer(model: ServedModel, dataset: Dataset, requested: Sequence[str]) -> ResultFileWriter | None:
     unit = dataset.units[0]
     are_items_files = bool(unit.items) or unit.has_paths
     large = list_large_outputs(model, requested, are_items_files=are_items_files, is_table=unit.has_paths)
-    return ResultWriter(model, large) if large else None
+    return ResultFileWriter(model, large) if large else None
 
 
 def _check_batch(batch: Batch, first_row: int, name: str) -> int:

@@ -13,7 +13,7 @@ import numpy as np
 from ensemble_runtime.config import OutputKind
 from ensemble_runtime.config.outputs import BOX_COLUMNS
 from ensemble_runtime.errors import DataError
-from ensemblectl.checking.verify.expected import Array, MissingResultError, collect_outputs
+from ensemblectl.checking.verify.expected.comparison import Array, MissingResultError, collect_outputs
 from ensemblectl.checking.verify.rows import Arrays, SelectedRows, take_rows
 from ensemblectl.clients.gateway.files import to_object_array
 from ensemblectl.clients.gateway.server import ServedModel

@@ -20,7 +20,7 @@ from ensemble_runtime.config.transforms.spec import is_batched
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.checking.verify.members import request_members
 from ensemblectl.checking.verify.rows import Arrays
-from ensemblectl.checking.verify.steps import replay_transforms
+from ensemblectl.checking.verify.stored.steps import replay_transforms
 from ensemblectl.clients.gateway.server import ServedModel
 from ensemblectl.clients.host.client import run_runtime_command
 from ensemblectl.data.item_rows import write_items

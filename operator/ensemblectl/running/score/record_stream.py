@@ -20,17 +20,17 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.data.tables.batches import concatenate_columns
 from ensemble_runtime.data.tables.file_records import RecordBatch
+from ensemblectl.clients.gateway.function_calls import UnsendableRecordError
 from ensemblectl.clients.gateway.inference import Arrays, InferenceResult, mask_nan_labels
 from ensemblectl.clients.gateway.record_results import JsonResults, fit_row
-from ensemblectl.clients.gateway.records import UnsendableRecordError
 from ensemblectl.clients.gateway.server import ServedModel
 from ensemblectl.data.function_records import read_function_records, read_ids
 from ensemblectl.data.ids import IdSchema
 from ensemblectl.running.score.dataset import Dataset, RowError, WorkUnit, check_row_numbers, require_unchanged
-from ensemblectl.running.score.functions import CallOutcome, FunctionTraits, Rows, Runner
+from ensemblectl.running.score.functions import FunctionTraits, Rows, Runner, ScoredRows
 from ensemblectl.running.score.options import ScoreOptions
 from ensemblectl.running.score.parts import PartStore
-from ensemblectl.running.score.streaming import BatchResult, Job, UnitStream
+from ensemblectl.running.score.streaming import Job, ScoredBatch, UnitStream
 from ensemblectl.util.choices import ScoreFormat
 
 _BATCH_SECONDS = 0.5
@@ -166,9 +166,9 @@ class RecordStream(UnitStream):
             yield partial(self._score_batch, part, [RowError(records.file, row, errors[row]) for row in bad_rows])
             start = end
 
-    def _score_batch(self, records: _Records, errors: Sequence[RowError]) -> BatchResult:
+    def _score_batch(self, records: _Records, errors: Sequence[RowError]) -> ScoredBatch:
         count = len(records.numbers)
-        result = BatchResult(rows_read=count + len(errors))
+        result = ScoredBatch(rows_read=count + len(errors))
         for error in errors:
             self._add_error(result, error)
         if not count:
@@ -186,7 +186,7 @@ class RecordStream(UnitStream):
             self._sizer.record(count, seconds)
         return result
 
-    def _score_records(self, records: _Records, result: BatchResult) -> None:
+    def _score_records(self, records: _Records, result: ScoredBatch) -> None:
         count = len(records.numbers)
         try:
             outcomes = self._runner.run(records.rows, count)
@@ -203,7 +203,7 @@ class RecordStream(UnitStream):
                 may_repeat = not self._traits.has_side_effects
                 self._handle_failure(records.take(outcome.rows), outcome.reason or "", result, may_repeat=may_repeat)
 
-    def _handle_failure(self, records: _Records, reason: str, result: BatchResult, *, may_repeat: bool) -> None:
+    def _handle_failure(self, records: _Records, reason: str, result: ScoredBatch, *, may_repeat: bool) -> None:
         count = len(records.numbers)
         if count > 1 and may_repeat:
             self._check_error_count()  # otherwise, a function that rejects every row would be bisected to the end
@@ -215,7 +215,7 @@ class RecordStream(UnitStream):
         for number in records.numbers.tolist():
             self._add_error(result, RowError(records.file, number, reason))
 
-    def _add_results(self, records: _Records, responses: Sequence[InferenceResult], result: BatchResult) -> None:
+    def _add_results(self, records: _Records, responses: Sequence[InferenceResult], result: ScoredBatch) -> None:
         """Add the rows in runs that share their arrays."""
         pieces: list[Any] = []
         for response in responses:
@@ -239,7 +239,7 @@ class RecordStream(UnitStream):
                 count = self._add_run(records.take(slice(start, None)), run, result)
             start += count
 
-    def _add_run(self, records: _Records, run: Sequence[Any], result: BatchResult) -> int:
+    def _add_run(self, records: _Records, run: Sequence[Any], result: ScoredBatch) -> int:
         """Add results for the first of some rows, and return their number."""
         outputs: Any
         if isinstance(run[0], list):
@@ -256,7 +256,7 @@ class RecordStream(UnitStream):
         return count
 
 
-def _has_failed(outcome: CallOutcome) -> bool:
+def _has_failed(outcome: ScoredRows) -> bool:
     return outcome.reason is not None
 
 

@@ -37,7 +37,7 @@ from ensemble_runtime.config.transforms.spec import derive_signatures
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.images.image_files import open_image
 from ensemble_runtime.util.images.layouts import PIXEL_RANGES
-from ensemblectl.checking.verify.expected import Array, pair_with_expected
+from ensemblectl.checking.verify.expected.comparison import Array, pair_with_expected
 from ensemblectl.checking.verify.item_results import compare_pair
 from ensemblectl.checking.verify.members import start_server
 from ensemblectl.checking.verify.rows import Arrays, take_rows

@@ -24,7 +24,7 @@ class BuiltOutput:
 
 
 @dataclass(frozen=True)
-class MemberOutputs:
+class MemberOutputFields:
     """The manifest fields that describe how a member's outputs differ from the ensemble's."""
 
     names: Mapping[str, str]
@@ -40,4 +40,4 @@ class InferredOutputs:
     tensors: tuple[EnsembleTensor, ...]
     predictions: Predictions
     """The value of `combination.predictions`."""
-    members: Sequence[MemberOutputs]
+    members: Sequence[MemberOutputFields]

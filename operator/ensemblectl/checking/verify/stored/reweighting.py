@@ -16,7 +16,7 @@ from ensemble_runtime.checks.samples import SampleBatch, Samples, read_samples
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.combine.outputs import combine_outputs
 from ensemble_runtime.programs.verification.digests import hash_members, hash_rule, hash_transforms
-from ensemblectl.checking.verify.samples import store_samples
+from ensemblectl.checking.verify.stored.samples import store_samples
 from ensemblectl.running.local.models import fetch_samples_file
 from ensemblectl.util.manifests.files import read_manifest
 from ensemblectl.util.messages import note, warn

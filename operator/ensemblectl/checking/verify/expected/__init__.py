@@ -1,0 +1,1 @@
+"""`verify --expected`: compares the served predictions with the user's own."""

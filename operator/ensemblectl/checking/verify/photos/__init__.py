@@ -1,0 +1,1 @@
+"""The checks that start from a photo's file, and so include its decoding and preprocessing."""

@@ -1,0 +1,1 @@
+"""The samples that `save` and `verify --write` store: writing them, updating them, and comparing with them."""
