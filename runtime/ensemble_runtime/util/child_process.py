@@ -29,7 +29,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection, Pipe, wait
-from typing import IO, Any, NoReturn
+from typing import IO, Any, NoReturn, Self
 
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.process import describe_exit, die_with_parent
@@ -66,7 +66,7 @@ class ChildProcess(ABC):
         self.pipe = pipe
         self._has_own_session = has_own_session
 
-    def __enter__(self) -> ChildProcess:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
