@@ -19,6 +19,8 @@ import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_runtime.checks import tolerances
+from ensemble_runtime.checks.comparators import are_values_close
 from ensemble_runtime.config import ColumnType, OutputKind, TensorSpec
 from ensemble_runtime.config.prediction_log import (
     format_digest_column,
@@ -264,8 +266,7 @@ def _deduplicate(
 
 
 def _is_close(first: NDArray[Any], second: NDArray[Any]) -> bool:
-    """Compare two outputs, which the size of their batches may have changed slightly."""
-    return np.allclose(first, second, 1e-3, 1e-5) if first.dtype.kind == "f" else np.array_equal(first, second)
+    return are_values_close(second, first, tolerances.REPEATED_ROW)
 
 
 def to_array(column: pa.ChunkedArray, name: str, spec: TensorSpec) -> NDArray[Any]:

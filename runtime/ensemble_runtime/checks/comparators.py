@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
+from ensemble_runtime.checks.tolerances import Tolerance
 from ensemble_runtime.util.boxes import CLASS, SCORE, Array, compute_iou
 
 Scale = float | list[float]
@@ -49,6 +50,15 @@ def compare_values(expected: Array, actual: Array, scale: Scale, *, per_row: boo
     with np.errstate(divide="ignore", over="ignore"):
         np.divide(differences, np.maximum(divisors, scale), out=differences, where=differences > 0)
     return differences
+
+
+def are_values_close(expected: Array, actual: Array, tolerance: Tolerance) -> bool:
+    """Return whether each float is within a tolerance that needs no scale, and all other values are equal."""
+    if expected.shape != actual.shape:
+        return False
+    if expected.dtype.kind != "f":
+        return bool(np.array_equal(expected, actual))
+    return bool(np.allclose(actual, expected, tolerance.relative, tolerance.absolute, equal_nan=True))
 
 
 def _find_peaks(magnitudes: Array, scale: Scale) -> Array:

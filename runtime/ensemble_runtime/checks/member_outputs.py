@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from ensemble_runtime.checks import tolerances
 from ensemble_runtime.checks.comparators import compare_boxes, compare_labels, compare_values, measure_scale
 from ensemble_runtime.checks.targets import separate_targets
 from ensemble_runtime.checks.tolerances import Tolerance, is_reduced_precision
@@ -15,10 +16,6 @@ from ensemble_runtime.util.boxes import Array
 Row = Sequence[Array]
 """One array for each tensor, without the batch axis."""
 
-_DISCRETE_OUTLIER_SHARE = 0.05
-"""In any precision, rounding can flip the label of a near tie, or drop a box whose score is at the threshold."""
-_UNMATCHED_BOX_SHARE = 0.1
-"""The fraction of a row's boxes that may lack a counterpart, for the same reason."""
 _BOX_SIDES = 4
 """Each side adds its own error to the IoU."""
 
@@ -50,7 +47,7 @@ def _compare_output(
     for wanted, found in pairs:
         if wanted.shape != found.shape:
             return f"has rows of shape {list(found.shape[1:])}, expected {list(wanted.shape[1:])}"
-    discrete = Tolerance(tolerance.relative, max(tolerance.outlier_share, _DISCRETE_OUTLIER_SHARE))
+    discrete = Tolerance(tolerance.relative, max(tolerance.outlier_share, tolerances.DISCRETE_OUTLIER_SHARE))
     detail = ""
     if spec.kind is OutputKind.DETECTION:
         differing = sum(not _are_boxes_close(wanted[0], found[0], tolerance.relative) for wanted, found in pairs)
@@ -82,4 +79,4 @@ def _are_boxes_close(expected: Array, actual: Array, relative: float) -> bool:
     if not (np.isfinite(expected).all() and np.isfinite(actual).all()):
         return np.array_equal(np.isfinite(expected), np.isfinite(actual))
     errors = np.concatenate([errors for _, errors in compare_boxes(expected, actual)])
-    return bool((errors > _BOX_SIDES * relative).sum() <= _UNMATCHED_BOX_SHARE * len(errors))
+    return bool((errors > _BOX_SIDES * relative).sum() <= tolerances.UNMATCHED_BOX_SHARE * len(errors))

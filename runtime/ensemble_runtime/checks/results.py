@@ -20,12 +20,8 @@ Results = Mapping[str, Sequence[Array] | Array]
 FindMismatches = Callable[[ValuePair, float], Array]
 """Returns whether each row differs by more than a tolerance."""
 
-_MASK_SHARE = 1e-4
-"""In FP32, the share of a result's labels that may differ. Some pixels of a large mask are always near a tie."""
 _MIN_DECODED_VALUES = 256
 _MIN_TABLE_ROWS = 8
-_FEATURE_ROUNDING = 1e-6
-"""A feature in FP64 may have been computed in FP32."""
 
 
 def find_mismatches(pair: ValuePair, tolerance: float) -> Array:
@@ -33,7 +29,7 @@ def find_mismatches(pair: ValuePair, tolerance: float) -> Array:
     is_reduced = is_reduced_precision(tolerance)
     if pair.expected.dtype.kind != "f":
         differing = flatten_rows(pair.measure_differences() > 0)
-        return np.asarray(differing.mean(axis=1) > (tolerance if is_reduced else _MASK_SHARE))
+        return np.asarray(differing.mean(axis=1) > (tolerance if is_reduced else tolerances.MASK_SHARE))
     # With few bits, the relative error of a small probability is large, and does not matter.
     are_probabilities = is_reduced and not ((pair.expected < 0) | (pair.expected > 1)).any()
     return replace(pair, are_probabilities=are_probabilities).find_mismatches(tolerance)
@@ -49,7 +45,7 @@ def find_feature_mismatches(pair: ValuePair, tolerance: float) -> Array:
     highest = pair.expected.max(axis=0, where=is_finite, initial=-np.inf)
     lowest = pair.expected.min(axis=0, where=is_finite, initial=np.inf)
     ranges = np.maximum(highest - lowest, 0)
-    allowed = tolerance * ranges + _FEATURE_ROUNDING * (1 + np.abs(pair.expected))
+    allowed = tolerance * ranges + tolerances.FEATURE_ROUNDING * (1 + np.abs(pair.expected))
     return np.asarray(mismatches | (pair.measure_differences() > allowed).any(axis=1))
 
 

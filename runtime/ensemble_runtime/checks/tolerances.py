@@ -1,4 +1,8 @@
-"""The table of tolerances, which `docs/reference/tolerances.md` repeats for users."""
+"""The only table of tolerances, which `docs/reference/tolerances.md` repeats for users.
+
+Two correct computations of a result rarely have the same bits. How far they may differ depends on what lies between
+them, so each entry is named for that, and states its reason. The command line reads this table, so it needs no NumPy.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +19,15 @@ class Tolerance:
     """The largest error in a row, as `comparators` measures it."""
     outlier_share: float = 0.0
     """The fraction of rows that may differ by more. With few bits, a row near a decision boundary can be far off."""
+    absolute: float = 0.0
+    """What `are_values_close` allows in addition. The other comparators measure a scale instead."""
 
     def count_allowed_outliers(self, rows: int) -> int:
         """Return how many of these rows may differ by more than `relative`."""
         return int(self.outlier_share * rows)
 
 
+# A member with its reference.
 FP32 = Tolerance(1e-3)
 TF32 = Tolerance(1e-2)
 HALF = Tolerance(5e-2, outlier_share=0.2)
@@ -31,12 +38,27 @@ COMPILED_HALF = Tolerance(0.1)  # on synthetic images, the logits of a trained R
 SYNTHETIC_HALF = Tolerance(0.2)  # on noise, all probabilities are small, and their relative errors large
 EMULATED_INT8 = Tolerance(0.5)  # single rows can be far off, and the synthetic rows are too few to bound their share
 SIMILAR_ROWS = Tolerance(2e-2)  # replaces a wider tolerance that would not distinguish any two synthetic rows
-MASK_FILES = Tolerance(1e-2)  # of the foreground; a file has no probabilities that would show the near ties
-DECODED_FILES = Tolerance(1e-2)  # of a preprocessed row's mean magnitude; decoders differ in single pixels
-POSTPROCESSING = Tolerance(1e-4)  # it gets the stored outputs, so no member's rounding reaches it
-AFFINE_MILLIMETRES = 1e-3  # the header of a scan stores its affine in FP32
 PARTITION_FP32 = Tolerance(1e-4)  # the kernels are the same, but the order of summation is not
 PARTITION_HALF = Tolerance(2e-2)
+PIPELINE_STEP = Tolerance(1e-12)  # a step of a scikit-learn pipeline, where it calls the library's own functions
+DISCRETE_OUTLIER_SHARE = 0.05  # of the rows; rounding can flip a near tie, or drop a box at the threshold
+UNMATCHED_BOX_SHARE = 0.1  # of a row's boxes, for the same reason
+
+# The steps around the members, and results from end to end.
+DECODED_FILES = Tolerance(1e-2)  # of a preprocessed row's mean magnitude; decoders differ in single pixels
+FEATURE_ROUNDING = 1e-6  # a feature in FP64 may have been computed in FP32
+POSTPROCESSING = Tolerance(1e-4)  # it gets the stored outputs, so no member's rounding reaches it
+MASK_SHARE = 1e-4  # of a result's labels in FP32; some pixels of a large mask are always near a tie
+MASK_FILES = Tolerance(1e-2)  # of the foreground; a file has no probabilities that would show the near ties
+AFFINE_MILLIMETRES = 1e-3  # the header of a scan stores its affine in FP32
+BOUNDARY_SHARE = 0.01  # of the records, whose decision may flip although all their steps match
+
+# The same computation twice.
+REPEATED_CALL = Tolerance(1e-5)  # a float of a result that differs by more may be a time or an ID
+REPEATED_ROW = Tolerance(1e-3, absolute=1e-5)  # the outputs of a row that was logged twice, from different batches
+RECOMBINED = Tolerance(1e-2, absolute=1e-3)  # the rule on the members' served outputs, with the served result
+TRANSFORM_CONFORMANCE = Tolerance(1e-3, absolute=1e-5)  # parts may be summed in any order
+RULE_CONFORMANCE = Tolerance(1e-5, absolute=1e-6)
 
 # A row with its neighbours and without them; see `batching`.
 BATCHING_VALUE = 1e-5  # of the value

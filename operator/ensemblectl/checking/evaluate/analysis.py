@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
+from ensemble_runtime.checks.tolerances import RECOMBINED
 from ensemble_runtime.commands.base import DEFAULT_CACHE
 from ensemble_runtime.config import Member, OutputKind, Predictions, RuntimeConfig, TensorSpec
 from ensemble_runtime.config.combination import can_cascade, default_stages
@@ -224,7 +225,7 @@ class _Evaluation:
         if traits.per_row or traits.needs_all_members:
             return f"rule {self._rule.rule} is evaluated only with all members"
         again = self._combine(range(len(self._names)))
-        differs = ~np.isclose(again, self._predictions, rtol=1e-2, atol=1e-3)
+        differs = ~np.isclose(again, self._predictions, RECOMBINED.relative, RECOMBINED.absolute)
         if self._are_items and self._outputs[0].kind is OutputKind.DETECTION:
             # Combining before and after a transform may differ, and the padding would hide that.
             differs = differs[(again != 0) | (self._predictions != 0)]

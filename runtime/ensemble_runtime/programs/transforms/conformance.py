@@ -10,6 +10,8 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.checks import tolerances
+from ensemble_runtime.checks.comparators import are_values_close
 from ensemble_runtime.config import Combination, Member, ModelSource, Serving, TensorSpec
 from ensemble_runtime.config.transforms.spec import TransformFile, TransformSpec, check_transforms, keeps_outputs
 from ensemble_runtime.programs.transforms.base import Tensors, take_row
@@ -82,16 +84,8 @@ def _copy(tensors: Tensors) -> Tensors:
 
 
 def _is_close(actual: Tensors, expected: Tensors) -> bool:
-    """Compare tensors. Floats may differ by rounding, which depends on the order of a sum."""
-    for name, values in expected.items():
-        if actual[name].shape != values.shape:
-            return False
-        is_float = values.dtype.kind == "f"
-        if is_float and not np.allclose(actual[name], values, rtol=1e-3, atol=1e-5, equal_nan=True):
-            return False
-        if not is_float and not np.array_equal(actual[name], values):
-            return False
-    return True
+    tolerance = tolerances.TRANSFORM_CONFORMANCE
+    return all(are_values_close(values, actual[name], tolerance) for name, values in expected.items())
 
 
 def _complete(chain: Chain, run: ItemRun, seed: int, *, in_reverse: bool = False) -> _Trace:

@@ -46,7 +46,6 @@ from ensemblectl.running.local.stored_records import to_client_inputs
 from ensemblectl.util.messages import note, progress
 
 CHANGED = "the members, weights or functions have changed since `save`, so its results do not apply"
-_BOUNDARY_SHARE = 0.01
 _SIZE_SHARE = 0.1
 _MIN_ENCODED_LENGTH = 128
 """A shorter text may be a label. A longer one is taken for an encoding, such as the run lengths of a mask."""
@@ -197,7 +196,7 @@ def judge_flips(paired: PairedValues, tolerance: Tolerance, checked: Collection[
 
     allowed = allow_decisions(tolerance).count_allowed_outliers(flips.rows)
     if all(record in checked for record in large):
-        near_boundary = min(math.ceil(_BOUNDARY_SHARE * flips.rows), flips.rows - 1)
+        near_boundary = min(math.ceil(tolerances.BOUNDARY_SHARE * flips.rows), flips.rows - 1)
         allowed = max(allowed, near_boundary)
     flips = flips.model_copy(update={"is_mismatch": len(large) > allowed})
     if flips.is_mismatch:

@@ -18,6 +18,8 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.checks import tolerances
+from ensemble_runtime.checks.comparators import are_values_close
 from ensemble_runtime.checks.json_leaves import list_json_leaves
 from ensemblectl.saving.packing.user_code import is_user_source
 from ensemblectl.saving.reading.records.plain_results import Result, is_json_result
@@ -36,7 +38,6 @@ _CALL_WORDS = _DURATION_WORDS | {
 _PROCESS_WORDS = frozenset(("elapsed", "guid", "host", "hostname", "pid", "took", "uptime", "uuid"))
 _LOADING_WORDS = frozenset(("init", "load", "startup", "warmup"))
 # fmt: on
-_ROUNDING = 1e-5
 _GENERATED_ID = re.compile(r"(?=.*\d)[\w:.+-]{6,}")
 _UUID_OR_TIME = re.compile(r".*([0-9a-f]{8}-?[0-9a-f]{4}-?[0-9a-f]{4}|\d\d:\d\d:\d\d).*", re.IGNORECASE)
 _RECENT_SECONDS = 600
@@ -99,7 +100,7 @@ def _select_differing(result: Result, other: Result, is_excused: Callable[[Keys,
 def _is_equal(value: Any, other: Any) -> bool:
     """A prediction with a name such as `time` may round differently, and must stay in the comparison."""
     if isinstance(value, float) and isinstance(other, float):
-        return bool(np.isclose(value, other, rtol=_ROUNDING, atol=0, equal_nan=True))
+        return are_values_close(np.array(other), np.array(value), tolerances.REPEATED_CALL)
     return bool(value == other)
 
 

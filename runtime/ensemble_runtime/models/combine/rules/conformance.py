@@ -8,6 +8,8 @@ from pathlib import Path
 
 import numpy as np
 
+from ensemble_runtime.checks import tolerances
+from ensemble_runtime.checks.comparators import are_values_close
 from ensemble_runtime.config import (
     Cell,
     Combination,
@@ -132,7 +134,7 @@ def _make_values(kind: OutputKind | None) -> Array:
 
 
 def _is_close(actual: Array, expected: Array) -> bool:
-    return bool(np.allclose(actual, expected, rtol=1e-5, atol=1e-6))
+    return are_values_close(expected, actual, tolerances.RULE_CONFORMANCE)
 
 
 def _check_weights(subject: _Subject, values: Array, result: Array) -> None:

@@ -13,6 +13,7 @@ import pandas
 import sklearn
 from scipy import sparse
 
+from ensemble_runtime.checks import tolerances
 from ensemble_runtime.models.engines.pipelines.table import Names, Table, from_library, to_library
 
 logger = logging.getLogger(__name__)
@@ -23,7 +24,6 @@ Step = Callable[[Any], Any]
 CHECKED_BATCHES = 3
 """So many batches of each schema are compared with the library. Loading a member covers its usual schema."""
 _MAX_SCHEMAS = 64
-_ROUNDING = 1e-12
 
 
 @dataclass
@@ -50,7 +50,7 @@ class CheckedStep:
         self._name = name
         self._kernel = kernel
         self._method = method
-        self._tolerance = _ROUNDING if calls_library else 0.0
+        self._tolerance = tolerances.PIPELINE_STEP.relative if calls_library else 0.0
         self._schemas: dict[Hashable, _SchemaState] = {}
 
     def __call__(self, features: Any) -> Any:
