@@ -9,9 +9,9 @@ from collections.abc import Mapping
 
 from ensemble_runtime.checks import tolerances
 from ensemble_runtime.checks.comparison import StepMismatch
+from ensemble_runtime.checks.json_leaves import ListVaryingKeys
 from ensemble_runtime.checks.requests import ClockUse, StoredRequest
 from ensemble_runtime.checks.results import (
-    ListVaryingKeys,
     PairedValues,
     allow_decisions,
     find_decoding_mismatches,
