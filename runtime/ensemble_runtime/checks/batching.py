@@ -163,7 +163,7 @@ def _are_same_numbers(expected: Array, actual: Array, batch: Rows) -> bool:
 
 def _measure_variation(batch: Rows, shape: tuple[int, ...]) -> Array | float:
     """Return the typical magnitude of each column, or its range if that is smaller, as it is for timestamps."""
-    rows = [row for row in map(np.asarray, batch) if row.shape == shape and row.dtype.kind in "biuf"]
+    rows = [row for row in _select_rows(batch, shape) if row.dtype.kind in "biuf"]
     if not rows:
         return 0.0
     values = np.nan_to_num(np.array(rows, np.float64), posinf=0, neginf=0)
@@ -205,8 +205,12 @@ def _are_same_objects(expected: Array, actual: Array, batch: Rows) -> bool:
     def select_floats(row: Array) -> Array:
         return np.array([value if _is_number(value) else np.nan for value in row.flat[float_positions]], np.float64)
 
-    neighbours = [select_floats(row) for row in map(np.asarray, batch) if row.shape == expected.shape]
+    neighbours = [select_floats(row) for row in _select_rows(batch, expected.shape)]
     return _are_same_numbers(select_floats(expected), select_floats(actual), neighbours)
+
+
+def _select_rows(batch: Rows, shape: tuple[int, ...]) -> list[Array]:
+    return [row for row in map(np.asarray, batch) if row.shape == shape]
 
 
 def _to_objects(values: Sequence[Any]) -> Array:

@@ -43,12 +43,13 @@ def are_same_results(expected: Sequence[Result], actual: Sequence[Result], batch
 
     If `expected` is a part of a batch, pass all of it as `batch`, to get the same verdict as a server.
     """
+    neighbours = (batch or expected)[:MAX_NEIGHBOURS]
     for one, other in zip(expected, actual, strict=True):
         if one.keys() != other.keys():
             return False
         for name, values in one.items():
             is_json = is_json_result(values) and is_json_result(other[name])
-            rows = [result[name] for result in (batch or expected)[:MAX_NEIGHBOURS] if name in result]
+            rows = [result[name] for result in neighbours if name in result]
             if is_json:
                 rows = list(filter(is_json_result, rows))
             if not is_same_row(values, other[name], rows, is_json=is_json):
