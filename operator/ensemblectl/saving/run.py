@@ -21,7 +21,7 @@ from ensemblectl.clients.host.pool import HOSTS
 from ensemblectl.saving.checking.check import ServerCheck, VerificationError, describe_faulty_steps
 from ensemblectl.saving.checking.dependencies.hash_seeds import check_hash_seeds
 from ensemblectl.saving.checking.dependencies.packages import provide_packages
-from ensemblectl.saving.checking.isolation import list_isolation_warnings
+from ensemblectl.saving.checking.isolation import Isolation
 from ensemblectl.saving.checking.remedies import verify_draft
 from ensemblectl.saving.checking.succession import find_restart_cause, has_update_reserve, read_widths
 from ensemblectl.saving.errors import SaveError
@@ -57,7 +57,13 @@ from ensemblectl.util.manifests.files import GENERATED
 
 
 def save_arguments(
-    destination: Path, arguments: Arguments, manifest: Mapping[str, Any] | None, *, verify: bool, explain: bool
+    destination: Path,
+    arguments: Arguments,
+    manifest: Mapping[str, Any] | None,
+    *,
+    verify: bool,
+    explain: bool,
+    isolation: Isolation | None = None,
 ) -> SaveReport:
     """Write the folder; see `save`.
 
@@ -91,7 +97,9 @@ def save_arguments(
                 check_names([model.member for model in observation.plain.definition.models])
         observation = replace(observation, is_stateful=arguments.ledger.state is not None)
         arguments.ledger.check_explanations(explain=explain)
-        return _write_folder(workspace, observation, draft, destination, settings, verify=verify, explain=explain)
+        return _write_folder(
+            workspace, observation, draft, destination, settings, isolation, verify=verify, explain=explain
+        )
 
 
 def _write_folder(
@@ -100,6 +108,7 @@ def _write_folder(
     draft: Path,
     destination: Path,
     settings: Tree,
+    isolation: Isolation | None,
     *,
     verify: bool,
     explain: bool,
@@ -130,12 +139,13 @@ def _write_folder(
         gpu_members = list_gpu_members(next(documents(merged.text)).value)
         workspace.progress.show("serving the folder from a new process", is_slow=True)
         with _naming_files(captures, workspace.sample) if project is None else nullcontext():
-            check = _verify(writer, spec, cases, warnings, gpu_members)
-        warnings += list_isolation_warnings()
+            check = _verify(writer, spec, cases, warnings, gpu_members, isolation)
+        if isolation is not None:
+            warnings += isolation.list_warnings()
         workspace.progress.show("finding the packages that the code needs")
 
     generated = _read_generated(draft)
-    warnings += provide_packages(draft, generated["spec"], captures, runs_trials=verify)
+    warnings += provide_packages(draft, generated["spec"], captures, isolation, runs_trials=verify)
     if project is None:  # the survey of a project has stored its files
         warnings += captures.describe_files(workspace.sample.records)
     warnings += _write_settings(generated, settings, draft, destination)
@@ -242,12 +252,13 @@ def _verify(
     cases: StoredCases,
     warnings: list[str],
     gpu_members: set[str],
+    isolation: Isolation | None,
 ) -> ServerCheck:
     """Compare a server with the stored results."""
     plain = writer.observation.plain
     if get_captures().builds_sets and not plain.is_sealed:
-        check_hash_seeds(writer.folder)
-    check = verify_draft(writer.folder / MANIFEST, writer.write_manifest, spec, cases, warnings, gpu_members)
+        check_hash_seeds(writer.folder, isolation)
+    check = verify_draft(writer.folder / MANIFEST, writer.write_manifest, spec, cases, warnings, gpu_members, isolation)
     # Reading the clock excuses a difference only if the time has changed the user's own results too.
     if check.dated_steps and not plain.is_sealed and not have_expired(plain, writer.observation.runs):
         raise describe_faulty_steps(check.dated_steps)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.checks.comparison import Comparison, StepMismatch
-from ensemblectl.saving.checking.isolation import prepare_python
+from ensemblectl.saving.checking.isolation import Isolation, prepare_python
 from ensemblectl.saving.errors import SaveError
 
 _MESSAGE_LINES = 12
@@ -68,7 +68,7 @@ def describe_faulty_steps(steps: Sequence[StepMismatch]) -> VerificationError:
     return VerificationError(message, sorted(records))
 
 
-def verify_in_new_process(manifest: Path) -> ServerCheck:
+def verify_in_new_process(manifest: Path, isolation: Isolation | None = None) -> ServerCheck:
     """Start a replica, and compare its results with the stored ones.
 
     Raises:
@@ -78,7 +78,7 @@ def verify_in_new_process(manifest: Path) -> ServerCheck:
     if sys.platform != "linux":
         raise SaveError("the server needs Linux; pass verify=False, and run `ensemblectl verify` in a container")
     arguments = ["-m", "ensemblectl", "verify", str(manifest.absolute()), "--output", "json"]
-    command, environment = prepare_python(arguments, manifest.parent)
+    command, environment = prepare_python(arguments, manifest.parent, isolation)
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as elsewhere:
         done = subprocess.run(
             command, cwd=elsewhere, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True

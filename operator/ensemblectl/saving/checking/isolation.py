@@ -1,4 +1,8 @@
-"""Runs the checks of a project where its own files, the home folder and the network are unavailable."""
+"""Runs the checks of a project where its own files, the home folder and the network are unavailable.
+
+A check on the user's machine would otherwise pass with files that a pod lacks. Where the system cannot hide them, the
+check runs anyway, with a warning.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +11,7 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -21,65 +23,58 @@ from ensemble_runtime.config.transforms.functions import REHEARSAL_VARIABLE
 from ensemblectl.saving.checking import namespaces
 
 _TRIAL_SECONDS = 60.0
+_INSTALLED_FOLDERS = [folder for folder in sys.path if folder.endswith(("-packages", ".zip", "lib-dynload"))]
+"""They are read before a project has changed `sys.path`."""
 
 
 @dataclass(frozen=True)
-class _Isolation:
+class Isolation:
+    """What the checks of a saved folder may see."""
+
     environment: Mapping[str, str]
     hidden: Sequence[Path]
     external: Sequence[Path]
     obstacle: str | None = None
     """Why nothing is hidden."""
 
+    def list_warnings(self) -> list[str]:
+        """Return a warning if the checks could have used what a server will lack."""
+        if self.obstacle is None:
+            return []
+        return [
+            f"the check could not hide the project's folder, the home folder and the network ({self.obstacle}); run "
+            "`ensemblectl verify` on another machine"
+        ]
 
-_current: ContextVar[_Isolation | None] = ContextVar("isolation", default=None)
-_INSTALLED_FOLDERS = [folder for folder in sys.path if folder.endswith(("-packages", ".zip", "lib-dynload"))]
-"""They are read before a project has changed `sys.path`."""
 
-
-@contextmanager
-def isolate_checks(
+def plan_isolation(
     originals: Sequence[Path], environment: Mapping[str, str], external: Sequence[str] = ()
-) -> Iterator[None]:
-    """Hide the originals and the home folder from the checks in the block, but not the paths that are used in place.
+) -> Isolation:
+    """Hide the originals and the home folder, but not the paths that are used in place. Try whether that works here.
 
     The checks get the environment of `save`.
     """
     home = [Path(environment["HOME"])] if environment.get("HOME") else []
-    isolation = _Isolation(
+    isolation = Isolation(
         {**environment, REHEARSAL_VARIABLE: "1"},
         [path for path in (*originals, *home) if path.name],
         list(map(Path, external)),
     )
-    token = _current.set(replace(isolation, obstacle=_find_obstacle(isolation)))
-    try:
-        yield
-    finally:
-        _current.reset(token)
+    return replace(isolation, obstacle=_find_obstacle(isolation))
 
 
-def prepare_python(arguments: Sequence[str], folder: Path) -> tuple[list[str], dict[str, str]]:
+def prepare_python(
+    arguments: Sequence[str], folder: Path, isolation: Isolation | None
+) -> tuple[list[str], dict[str, str]]:
     """Return the command and the environment of a new interpreter that checks a saved folder."""
     # Without -P, the working directory would be importable.
     command = [sys.executable, "-P", *arguments]
-    isolation = _current.get()
     if isolation is None:
         return command, dict(os.environ)
     return command if isolation.obstacle else _isolate(command, isolation, [folder]), dict(isolation.environment)
 
 
-def list_isolation_warnings() -> list[str]:
-    """Return a warning if the checks could have used what a server will lack."""
-    isolation = _current.get()
-    if isolation is None or isolation.obstacle is None:
-        return []
-    return [
-        f"the check could not hide the project's folder, the home folder and the network ({isolation.obstacle}); run "
-        "`ensemblectl verify` on another machine"
-    ]
-
-
-def _isolate(command: Sequence[str], isolation: _Isolation, needed: Sequence[Path]) -> list[str]:
+def _isolate(command: Sequence[str], isolation: Isolation, needed: Sequence[Path]) -> list[str]:
     kept = [*needed, *isolation.external, *_list_own_folders(isolation.environment)]
     paths = {"hidden": _resolve(isolation.hidden), "kept": _resolve(kept), "links": _list_links(kept)}
     return [sys.executable, "-I", "-S", namespaces.__file__, json.dumps(paths), *command]
@@ -112,7 +107,7 @@ def _list_own_folders(environment: Mapping[str, str]) -> list[Path]:
     return [*map(Path, folders), DEFAULT_CACHE.parent]
 
 
-def _find_obstacle(isolation: _Isolation) -> str | None:
+def _find_obstacle(isolation: Isolation) -> str | None:
     if sys.platform != "linux":
         return "that needs Linux"
     try:

@@ -11,6 +11,7 @@ from typing import Any
 from ensemble_runtime.config import DeviceKind, ModelFormat
 from ensemble_runtime.config.formats import format_info
 from ensemblectl.saving.checking.check import ServerCheck, TooManyFlipsError, VerificationError, verify_in_new_process
+from ensemblectl.saving.checking.isolation import Isolation
 from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.saving.writing.gpu_settings import is_eager_torch
 from ensemblectl.util.messages import format_names
@@ -28,6 +29,7 @@ def verify_draft(
     cases: StoredCases,
     warnings: list[str],
     gpu_members: Collection[str] = (),
+    isolation: Isolation | None = None,
 ) -> ServerCheck:
     """Serve the draft until it matches: without engines that flip many results, and without probes that it fails.
 
@@ -39,7 +41,7 @@ def verify_draft(
     spec = deepcopy(spec)
     while True:
         try:
-            return _verify_on_devices(manifest, write, spec, cases, gpu_members)
+            return _verify_on_devices(manifest, write, spec, cases, gpu_members, isolation)
         except VerificationError as error:
             members = _choose_members(spec)
             gpu_member = _find_member_needing_gpu(spec, error)
@@ -57,16 +59,21 @@ def verify_draft(
 
 
 def _verify_on_devices(
-    manifest: Path, write: WriteManifest, spec: dict[str, Any], cases: StoredCases, gpu_members: Collection[str]
+    manifest: Path,
+    write: WriteManifest,
+    spec: dict[str, Any],
+    cases: StoredCases,
+    gpu_members: Collection[str],
+    isolation: Isolation | None,
 ) -> ServerCheck:
     if not gpu_members:
-        return verify_in_new_process(manifest)
+        return verify_in_new_process(manifest, isolation)
     placed = deepcopy(spec)
     for member in placed["members"]:
         if member["name"] in gpu_members:
             member["deviceKinds"] = [DeviceKind.GPU.value]
     write(placed, cases)
-    check = verify_in_new_process(manifest)
+    check = verify_in_new_process(manifest, isolation)
     write(spec, cases)
     return check
 

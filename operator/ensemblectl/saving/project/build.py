@@ -16,7 +16,7 @@ from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.programs.functions.process.surroundings import Surroundings
 from ensemble_runtime.programs.functions.project.entry import start_project_app
 from ensemble_runtime.programs.functions.project.loading import load_project
-from ensemblectl.saving.checking.isolation import isolate_checks
+from ensemblectl.saving.checking.isolation import Isolation, plan_isolation
 from ensemblectl.saving.errors import DependenceError, ReproductionError, SaveError, UnconvertedError
 from ensemblectl.saving.formats.stored import CAUSE_CHARACTERS
 from ensemblectl.saving.observing.predict import devices
@@ -83,23 +83,23 @@ def build_project(build: BuildRequest) -> SaveReport:
     copy = run_copy(build, finder, progress)
     obstacles = _list_obstacles(copy.models, build)
     opened = {name for name, obstacle in obstacles.items() if obstacle in (build.obstacle, _NOT_NAMED, RELOADED)}
-    with isolate_checks(build.originals, environment, build.paths.external):
-        cause = "others cannot be converted"
-        for _ in range(_MAX_ROUNDS):
-            if copy.recording is None:  # otherwise the records must not run again
-                copy = _add_inner_models(copy, finder, obstacles, opened)
-            try:
-                return _save(build, copy, obstacles)
-            except UnconvertedError as error:
-                obstacles |= error.causes
-            except (ReproductionError, DependenceError):
+    isolation = plan_isolation(build.originals, environment, build.paths.external)
+    cause = "others cannot be converted"
+    for _ in range(_MAX_ROUNDS):
+        if copy.recording is None:  # otherwise the records must not run again
+            copy = _add_inner_models(copy, finder, obstacles, opened)
+        try:
+            return _save(build, copy, obstacles, isolation)
+        except UnconvertedError as error:
+            obstacles |= error.causes
+        except (ReproductionError, DependenceError):
+            raise
+        except EnsembleError as error:
+            if not build.survey.ledger.has_outside_effects:  # a new process tries again, and runs the records again
                 raise
-            except EnsembleError as error:
-                if not build.survey.ledger.has_outside_effects:  # a new process tries again, and runs the records again
-                    raise
-                cause = describe_failure_with_members(error)
-                break
-        return _save(build, copy, dict.fromkeys(copy.models, cause) | obstacles)
+            cause = describe_failure_with_members(error)
+            break
+    return _save(build, copy, dict.fromkeys(copy.models, cause) | obstacles, isolation)
 
 
 def _add_inner_models(copy: _CopyRun, finder: ModelFinder, obstacles: dict[str, str], opened: set[str]) -> _CopyRun:
@@ -240,7 +240,7 @@ def _is_chosen(name: str, patterns: Sequence[str]) -> bool:
     return False
 
 
-def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str]) -> SaveReport:
+def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str], isolation: Isolation) -> SaveReport:
     request = build.request
     reference, rows, models = copy.reference, copy.rows, copy.models
     members = {name: model for name, model in models.items() if name not in obstacles}
@@ -270,7 +270,12 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str]) -> 
     )
     try:
         report = save_arguments(
-            request.destination, arguments, request.manifest, verify=request.verify, explain=request.explain
+            request.destination,
+            arguments,
+            request.manifest,
+            verify=request.verify,
+            explain=request.explain,
+            isolation=isolation,
         )
     except SaveError as error:
         if not members:

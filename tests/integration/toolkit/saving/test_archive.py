@@ -230,7 +230,7 @@ def test_files_are_reported_except_those_of_the_records(tmp_path):
 
 
 def test_failed_verification_names_the_file_and_the_remedy(tmp_path, monkeypatch):
-    def fail(_):
+    def fail(*_):
         raise VerificationError("no start")
 
     monkeypatch.setattr(remedies, "verify_in_new_process", fail)

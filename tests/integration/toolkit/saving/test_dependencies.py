@@ -62,7 +62,7 @@ def install(tmp_path, monkeypatch):
     site.mkdir()
     monkeypatch.syspath_prepend(site)
     monkeypatch.setenv("PYTHONPATH", str(site))
-    monkeypatch.setattr(remedies, "verify_in_new_process", lambda _: ServerCheck(0.0))  # the trials need no server
+    monkeypatch.setattr(remedies, "verify_in_new_process", lambda *_: ServerCheck(0.0))  # the trials need no server
 
     def write(name, code=CONSTANT, *, requires=(), origin=None, installer="pip", tag="py3-none-any"):
         information = site / f"{name}-1.0.dist-info"

@@ -157,7 +157,7 @@ def test_module_in_training_mode_is_reported_and_left_as_it_was(tmp_path):
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 @pytest.mark.parametrize("combine", [take_first, None], ids=["combine", "rule"])
 def test_reported_difference_is_that_from_the_module_in_its_own_precision(tmp_path, monkeypatch, dtype, combine):
-    monkeypatch.setattr(remedies, "verify_in_new_process", lambda _: ServerCheck(0.0))  # an exact server
+    monkeypatch.setattr(remedies, "verify_in_new_process", lambda *_: ServerCheck(0.0))  # an exact server
     module = nn.Sequential(nn.Linear(4, 16), nn.Tanh(), nn.Linear(16, 2)).eval().to(dtype)
 
     report = save(tmp_path, module, combine, verify=True)

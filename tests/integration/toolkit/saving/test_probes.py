@@ -141,7 +141,7 @@ def test_synthetic_record_that_the_server_does_not_reproduce_is_a_warning(tmp_pa
 
 @pytest.mark.parametrize("records", [[0], [1, 3], []], ids=["real", "both", "no start"])
 def test_failure_on_a_record_of_data_remains_an_error(tmp_path, monkeypatch, records):
-    def fail(_):
+    def fail(*_):
         raise VerificationError("differs", records)
 
     monkeypatch.setattr(remedies, "verify_in_new_process", fail)

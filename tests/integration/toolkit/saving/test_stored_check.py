@@ -222,7 +222,7 @@ def test_result_in_the_order_of_a_set_is_rejected(tmp_path):
 
 def test_clock_excuses_no_difference_while_plain_python_is_unchanged(tmp_path, monkeypatch):
     step = StepMismatch(step="the preprocessing", cause="it differs", records=(0,), reads_clock=True)
-    monkeypatch.setattr(remedies, "verify_in_new_process", lambda _: ServerCheck(None, dated_steps=[step]))
+    monkeypatch.setattr(remedies, "verify_in_new_process", lambda *_: ServerCheck(None, dated_steps=[step]))
     with pytest.raises(EnsembleError, match="the preprocessing differs from plain Python"):
         save_signups(tmp_path / "signups")
 
@@ -250,7 +250,7 @@ def test_too_many_flips_are_tried_without_engines(tmp_path, monkeypatch, do_engi
     members = {"trees": LGBMRegressor(n_estimators=2, min_child_samples=2, verbose=-1).fit(data, data.a)}
     flips = Comparison(output="y", rows=8, tolerance=0, largest_difference=1, mismatched_rows=[0], is_mismatch=True)
 
-    def serve(manifest):
+    def serve(manifest, _):
         (member,) = read_manifest(manifest).ensemble.spec.members
         if member.engines is None or not do_engines_flip:
             raise TooManyFlipsError(flips)
@@ -276,10 +276,10 @@ def test_engines_that_flip_a_second_level_are_turned_off(tmp_path, monkeypatch):
     def stack(outputs, frame):
         return 100.0 * np.searchsorted(splits, outputs["trees"])
 
-    def verify_with_fixed_profiles(manifest):
+    def verify_with_fixed_profiles(manifest, isolation):
         profiled = Path(shutil.copy(manifest, manifest.with_stem("profiled")))
         add_fixed_profiles(profiled)
-        return verify_in_new_process(profiled)
+        return verify_in_new_process(profiled, isolation)
 
     monkeypatch.setattr(remedies, "verify_in_new_process", verify_with_fixed_profiles)
     monkeypatch.setenv("PYTHONPATH", add_fixed_timings(os.environ)["PYTHONPATH"])

@@ -11,6 +11,7 @@ from ensemblectl.data.item_rows import describe_chain
 from ensemblectl.running.local.training.wheels import PACKAGES
 from ensemblectl.saving.checking.dependencies.search import PackageSearch
 from ensemblectl.saving.checking.dependencies.trial import Outcome, TrialRequest, run_trial
+from ensemblectl.saving.checking.isolation import Isolation
 from ensemblectl.saving.packing.capture.findings import Captures
 from ensemblectl.saving.packing.distributions.installed import (
     Installation,
@@ -26,7 +27,9 @@ from ensemblectl.util.messages import format_names
 _CAUSE_CHARACTERS = 200
 
 
-def provide_packages(draft: Path, spec: dict[str, Any], captures: Captures, *, runs_trials: bool) -> list[str]:
+def provide_packages(
+    draft: Path, spec: dict[str, Any], captures: Captures, isolation: Isolation | None, *, runs_trials: bool
+) -> list[str]:
     """Add pins to `spec` and wheels to the draft, and return the warnings.
 
     Raises:
@@ -43,7 +46,7 @@ def provide_packages(draft: Path, spec: dict[str, Any], captures: Captures, *, r
     has_only_known_estimators = CLOUDPICKLE not in named and named <= list_image_packages("onnx")
     if runs_trials and not has_only_known_estimators:
         present = implied | installation.add_requirements(list_image_packages("onnx"))
-        outcome = _search(draft, installation, captures.modules, present)
+        outcome = _search(draft, installation, captures.modules, present, isolation)
         captures.paths |= outcome.paths
         imported = installation.find_packages(outcome.modules)
         needed |= imported - present
@@ -62,7 +65,9 @@ def provide_packages(draft: Path, spec: dict[str, Any], captures: Captures, *, r
     return warnings + _write_wheels(installation, needed, draft / PACKAGES, captures)
 
 
-def _search(draft: Path, installation: Installation, modules: set[str], present: set[str]) -> Outcome:
+def _search(
+    draft: Path, installation: Installation, modules: set[str], present: set[str], isolation: Isolation | None
+) -> Outcome:
     spec = read_manifest(draft / MANIFEST).ensemble.spec
     has_foreign_packages = not installation.find_packages(modules) <= list_image_packages("full")
     members = set()
@@ -82,7 +87,7 @@ def _search(draft: Path, installation: Installation, modules: set[str], present:
             hidden_packages=installation.packages.keys() - visible,
             hidden_modules=installation.list_other_modules(visible),
         )
-        return run_trial(request)
+        return run_trial(request, isolation)
 
     return PackageSearch(installation, present, run).find_smallest_outcome()
 

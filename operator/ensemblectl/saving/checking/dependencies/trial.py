@@ -30,7 +30,7 @@ from ensemble_runtime.data.storage.cache import fetch
 from ensemble_runtime.programs.functions.project.scratch import is_in_scratch
 from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
 from ensemble_runtime.programs.verification.transforms import TransformCheck
-from ensemblectl.saving.checking.isolation import prepare_python
+from ensemblectl.saving.checking.isolation import Isolation, prepare_python
 from ensemblectl.saving.packing.capture.outside import OpenedFiles, record_opened_files
 
 _REQUEST = "request.json"
@@ -62,11 +62,11 @@ class Outcome(BaseModel):
     paths: set[str] = set()
 
 
-def run_trial(request: TrialRequest, **variables: str) -> Outcome:
+def run_trial(request: TrialRequest, isolation: Isolation | None, **variables: str) -> Outcome:
     """Run a trial in a new process and an empty folder, without GPUs, and with further environment variables."""
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder:
         Path(folder, _REQUEST).write_text(request.model_dump_json(by_alias=True), "utf-8")
-        command, environment = prepare_python(["-m", __name__], request.samples.parent)
+        command, environment = prepare_python(["-m", __name__], request.samples.parent, isolation)
         with suppress(subprocess.TimeoutExpired):
             subprocess.run(
                 command,

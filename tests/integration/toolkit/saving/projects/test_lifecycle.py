@@ -117,9 +117,9 @@ def test_file_with_a_secret_that_the_code_needs_stops_save(tmp_path):
 def test_check_lacks_the_project_the_home_folder_and_the_network(tmp_path):
     Project(tmp_path).write({"project/a": "", "project/draft/b": "", "home/c": ""})
     code = "import glob, socket, sys; print(glob.glob(sys.argv[1] + '/**/?', recursive=True), socket.if_nameindex())"
-    with isolation.isolate_checks([tmp_path / "project"], os.environ | {"HOME": str(tmp_path / "home")}):
-        assert isolation.list_isolation_warnings() == []
-        command, environment = isolation.prepare_python(["-c", code, str(tmp_path)], tmp_path / "project/draft")
+    planned = isolation.plan_isolation([tmp_path / "project"], os.environ | {"HOME": str(tmp_path / "home")})
+    assert planned.list_warnings() == []
+    command, environment = isolation.prepare_python(["-c", code, str(tmp_path)], tmp_path / "project/draft", planned)
     output = subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout
     assert output.startswith(f"['{tmp_path}/project/draft/b'] [(1, 'lo')")
     assert "eth" not in output
@@ -129,9 +129,9 @@ def test_check_lacks_the_project_the_home_folder_and_the_network(tmp_path):
 def test_check_says_if_it_cannot_hide_anything(tmp_path, monkeypatch):
     (tmp_path / "denied.py").write_text("raise SystemExit('unshare: Operation not permitted')")
     monkeypatch.setattr(isolation.namespaces, "__file__", str(tmp_path / "denied.py"))
-    with isolation.isolate_checks([tmp_path], os.environ):
-        assert "Operation not permitted" in isolation.list_isolation_warnings()[0]
-        assert isolation.prepare_python(["-V"], tmp_path)[0] == [sys.executable, "-P", "-V"]
+    planned = isolation.plan_isolation([tmp_path], os.environ)
+    assert "Operation not permitted" in planned.list_warnings()[0]
+    assert isolation.prepare_python(["-V"], tmp_path, planned)[0] == [sys.executable, "-P", "-V"]
 
 
 def test_copy_is_shared_and_outlives_all_but_its_last_process(tmp_path):
