@@ -4,6 +4,11 @@ from collections.abc import Mapping
 
 from ensemble_runtime.errors import EnsembleError
 
+CONSTANTS_REMEDY = (
+    "compute statistics and categories once from the training data, as in `fillna(train_means)`, a fitted encoder, or "
+    "`get_dummies(df).reindex(columns=train_columns, fill_value=0)`"
+)
+
 
 class SaveError(EnsembleError, ValueError):
     """The ensemble cannot be saved as it is. If the user's code raised an exception, that is the cause."""
@@ -29,6 +34,14 @@ class TupleResultError(SaveError):
 
 class DependenceError(SaveError):
     """A record's result depends on the other rows or on the index, which no fallback can serve."""
+
+
+def describe_dependence(subject: str) -> DependenceError:
+    """Return the error for a step whose result for one record depends on other records."""
+    return DependenceError(
+        f"the result of {subject} depends on the other rows, and a server batches the records of several requests; "
+        f"{CONSTANTS_REMEDY}"
+    )
 
 
 class TransformNeededError(Exception):

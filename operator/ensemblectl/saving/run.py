@@ -29,9 +29,9 @@ from ensemblectl.saving.formats.acceleration import describe_acceleration
 from ensemblectl.saving.observing.arguments import Arguments
 from ensemblectl.saving.observing.cases import StoredCases, list_cases
 from ensemblectl.saving.observing.clock import have_expired
+from ensemblectl.saving.observing.composed import observe_composed
 from ensemblectl.saving.observing.observation import Observation, Workspace
-from ensemblectl.saving.observing.predict.observation import observe_predict
-from ensemblectl.saving.observing.separate import observe_separate_functions
+from ensemblectl.saving.observing.predict.attempts import observe_predict
 from ensemblectl.saving.packing.capture.findings import Captures, collect_captures, get_captures
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import to_object_name
@@ -90,7 +90,7 @@ def save_arguments(
         with _explaining_manifest_limits(), preserve_changing_state(definition, arguments.ledger):
             if definition.predict is None:
                 check_names([model.member for model in definition.models])
-                observation = observe_separate_functions(workspace, definition, arguments.weighting)
+                observation = observe_composed(workspace, definition, arguments.weighting)
             else:
                 observation = observe_predict(workspace, definition, cleanup, arguments.reference, arguments.recording)
                 observation = replace(observation, has_list_records=arguments.has_list_records)

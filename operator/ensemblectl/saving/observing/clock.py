@@ -1,19 +1,30 @@
-"""Finds the steps that read the clock. Their stored outputs expire, which must not keep a replica from starting."""
+"""Finds the steps whose results follow the clock.
+
+Their stored outputs expire, which must not keep a replica from starting.
+
+Many functions read the clock only to log a duration. So a step that reads it runs again as a copy whose `time.time` is
+shifted by years, and counts only if its result changes. The user's own function and caches never see that clock.
+"""
 
 from __future__ import annotations
 
+import io
+import pickle
 import time
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import replace
 from functools import partial
 from itertools import cycle, islice
+from types import ModuleType
 from typing import Any
+
+from cloudpickle.cloudpickle import subimport
 
 from ensemble_runtime.checks.requests import ClockUse
 from ensemble_runtime.checks.samples import REPLICA_REQUESTS
 from ensemble_runtime.programs.verification.clock import ClockWatch
-from ensemblectl.saving.observing.shifted_clock import copy_with_shifted_clock
+from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.running.equality import are_same_results, is_same_output, is_same_run, is_same_value
 from ensemblectl.saving.running.plain import PlainEnsemble, Run
@@ -24,6 +35,11 @@ _STEP_SECONDS = 0.5
 
 _Step = Callable[[Any, Run], bool]
 """Repeats a step of a run with some function or model, and returns whether the result is the same."""
+
+_FIRST_SHIFT_SECONDS = 20 * 365 * 86_400
+"""It exceeds any age that the code allows for a record."""
+_SHIFT_STEP_SECONDS = 37 * 86_400 + 5 * 3600 + 7 * 60 + 11.3
+"""Each reading has another month, weekday and hour, and each measured duration is long."""
 
 
 def find_clock_use(plain: PlainEnsemble, signature: Signature, runs: Sequence[Run], warnings: list[str]) -> ClockUse:
@@ -84,7 +100,7 @@ def _is_dated(plain: PlainEnsemble, code: Any, step: _Step, runs: Sequence[Run])
     if not _reads_clock(plain, partial(step, code), runs):
         return False
     others = [model for model in plain.definition.models if model.model is not code]
-    shifted = plain.prober.attempt(copy_with_shifted_clock, code, others)
+    shifted = plain.prober.attempt(_copy_with_shifted_clock, code, others)
     if shifted is None or _reads_clock(plain, partial(step, shifted), runs):
         return True
     return not all(plain.prober.attempt(step, shifted, run) for run in islice(cycle(runs), REPLICA_REQUESTS))
@@ -103,3 +119,42 @@ def _reads_clock(plain: PlainEnsemble, step: Callable[[Run], object], runs: Sequ
         if watch.has_read_clock or time.monotonic() > deadline:
             break
     return watch.has_read_clock
+
+
+def _copy_with_shifted_clock(function: Any, members: Sequence[Model]) -> Any:
+    """Return a copy of a function or a model. Installed packages, and all other clocks, still read the real time."""
+    pickled = pickle_objects("a step that reads the clock", {"step": function}, (), members=members)
+    return _ShiftingUnpickler(pickled.content).load()["step"]
+
+
+class _ShiftedTime(float):
+    """A time that fails when it is compared with a deadline, which may come from outside and change later."""
+
+    def __lt__(self, other: float) -> bool:
+        raise ValueError("the step has a deadline")
+
+    __le__ = __gt__ = __ge__ = __lt__
+
+
+class _ShiftingUnpickler(pickle.Unpickler):
+    def __init__(self, content: bytes) -> None:
+        super().__init__(io.BytesIO(content))
+        self._seconds = time.time() + _FIRST_SHIFT_SECONDS
+        self._module = ModuleType("time")
+        vars(self._module).update(vars(time), time=self._read_seconds, time_ns=self._read_nanoseconds)
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module == "time":
+            return getattr(self._module, name)
+        target = super().find_class(module, name)
+        return self._import_module if target is subimport else target
+
+    def _import_module(self, name: str) -> Any:
+        return self._module if name == "time" else subimport(name)
+
+    def _read_seconds(self) -> float:
+        self._seconds += _SHIFT_STEP_SECONDS
+        return _ShiftedTime(self._seconds)
+
+    def _read_nanoseconds(self) -> int:
+        return int(self._read_seconds() * 1e9)

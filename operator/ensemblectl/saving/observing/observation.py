@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import tempfile
-import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,11 +19,6 @@ from ensemblectl.saving.running.ledger import RunLedger
 from ensemblectl.saving.running.plain import PlainEnsemble, Run
 from ensemblectl.saving.tensors.rules import RuleSetup
 from ensemblectl.saving.tensors.signature import Signature
-
-_MAX_RUN_BYTES = 2**29
-_MAX_RUN_SECONDS = 60.0
-"""Networks from a GPU run on the CPU here, and the verification repeats their calls."""
-_MIN_RECORDS = 4
 
 
 @dataclass(frozen=True)
@@ -45,20 +39,6 @@ class Workspace:
         return Path(tempfile.mkdtemp(dir=self.scratch))
 
 
-class SampleBudget:
-    """Limits one pass over the sample by time and by memory."""
-
-    def __init__(self) -> None:
-        self._deadline = time.monotonic() + _MAX_RUN_SECONDS
-        self._held_bytes = 0
-
-    def is_spent(self, records: int, added_bytes: int) -> bool:
-        """Count the bytes of the latest records, and return whether the pass ends after so many in all."""
-        self._held_bytes += added_bytes
-        is_late = time.monotonic() > self._deadline and records >= _MIN_RECORDS
-        return is_late or self._held_bytes > _MAX_RUN_BYTES
-
-
 @dataclass(frozen=True)
 class Observation:
     """Everything from which a folder is written."""
@@ -67,9 +47,9 @@ class Observation:
     runs: Sequence[Run]
     signature: Signature
     clock: ClockUse
-    drift: float
-    """The largest difference between the results of `runs` and those of the user's own objects."""
     warnings: Sequence[str]
+    drift: float = 0.0
+    """The largest difference between the results of `runs` and those of the user's own objects."""
     rule: RuleSetup | None = None
     cases: StoredCases | None = None
     """The requests to store, unless they follow from the signature."""

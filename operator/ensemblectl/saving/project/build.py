@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 
-from ensemble_runtime.checks import tolerances
 from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.backends.checks import summarize_error
@@ -22,8 +21,8 @@ from ensemblectl.saving.formats.stored import CAUSE_CHARACTERS
 from ensemblectl.saving.observing.predict import devices
 from ensemblectl.saving.observing.predict.recording import Recording
 from ensemblectl.saving.observing.predict.reference import Reference
-from ensemblectl.saving.observing.predict.results import compare_results, compute_results
 from ensemblectl.saving.observing.predict.varying import find_process_keys, find_varying_keys
+from ensemblectl.saving.observing.results import compute_results, have_same_results
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.messages import NO_MEMBER, BuildRequest
 from ensemblectl.saving.project.models.discovery import RELOADED, FoundModel, ModelFinder
@@ -183,7 +182,7 @@ def _compare_result(reference: Reference, row: int, result: Result, finder: Mode
     expected = reference.results[row]
     reference = reference.add_varying(find_process_keys(expected, result, finder.root))
     pair = [each.mask(reference.varying) for each in (expected, result)]
-    if compare_results(pair[:1], pair[1:], tolerances.FP32)[0]:
+    if not have_same_results(pair[:1], pair[1:]):
         raise ReproductionError(f"the stored copy gives another result than the project for record {position + 1}")
     return reference
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments
+from ensemblectl.saving.observing.predict.programs import ProgramCopy
 from ensemblectl.saving.observing.predict.reference import Reference, run_watched
-from ensemblectl.saving.observing.predict.tracing import ProgramCopy
 from ensemblectl.saving.packing.capture.findings import collect_captures
 from ensemblectl.saving.packing.capture.outside import record_opened_files
 from ensemblectl.saving.project.messages import Request

@@ -9,14 +9,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from ensemble_runtime.checks import tolerances
 from ensemble_runtime.config.transforms.functions import LARGE_FILE_ROLES, PROJECT_ROLE
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.saving.checking.succession import read_spec
 from ensemblectl.saving.errors import DependenceError, ReproductionError, SaveError
 from ensemblectl.saving.observing.predict.reference import Reference
-from ensemblectl.saving.observing.predict.results import compare_results
 from ensemblectl.saving.observing.predict.varying import find_process_keys, find_varying_keys
+from ensemblectl.saving.observing.results import have_same_results
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.build import build_project, describe_failure_with_members
 from ensemblectl.saving.project.messages import BuildRequest, Request, Survey
@@ -92,7 +91,7 @@ def _adopt_reference(survey: Survey, live: Reference, rows: Sequence[int] | None
     expected_results = [expected.mask(reference.varying) for expected, _ in pairs]
     imported_results = [result.mask(reference.varying) for _, result in pairs]
     is_comparable = survey.ledger.has_repeatable_results
-    if is_comparable and compare_results(expected_results, imported_results, tolerances.FP32)[0]:
+    if is_comparable and not have_same_results(expected_results, imported_results):
         raise ReproductionError("a new import gives other results than the live function")
     return replace(survey, reference=reference.without_objects())
 

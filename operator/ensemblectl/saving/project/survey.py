@@ -29,7 +29,7 @@ from ensemble_runtime.programs.functions.project.index import Entry
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
 from ensemblectl.saving.observing.predict.reference import Reference, repeat_records, run_first_pass, run_watched
-from ensemblectl.saving.observing.predict.results import compute_results, name_program
+from ensemblectl.saving.observing.results import compute_results, name_program
 from ensemblectl.saving.packing.distributions.installed import read_installation
 from ensemblectl.saving.packing.user_code import is_user_module, is_user_source, select_installed
 from ensemblectl.saving.progress import Progress

@@ -58,13 +58,13 @@ class Model:
     kind: Kind
     original: Any
     model: Any
-    """The object that is run and stored. For torch, it is a copy on the CPU in eval mode; see `reference`."""
+    """The object that is run and stored. For torch, it is a copy on the CPU in eval mode; see `own_models`."""
     function: int
     """The index of its preprocessing function."""
     mode: CpuMode | None = None
     """If its code may name a GPU or 16-bit floats: the mode in which `model` makes its calls."""
     preprocess: Callable[[Any], Any] | None = None
-    """Its preprocessing function, if that runs in the member; see `fallbacks`."""
+    """Its preprocessing function, if that runs in the member; see `observing.composed`."""
     method: str | None = None
     """If the user has passed a bound method of the estimator `original`, or calls Keras' `predict`: its name."""
 
@@ -166,6 +166,11 @@ class Definition:
         if self.predict is not None:
             return "predict"
         return "postprocess" if self.has_postprocess else "combine"
+
+    @property
+    def subject(self) -> str:
+        """The whole ensemble, in messages."""
+        return "the ensemble" if self.predict is None else "function 'predict'"
 
     @property
     def is_app(self) -> bool:

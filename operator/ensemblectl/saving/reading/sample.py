@@ -112,7 +112,7 @@ def read_sample(data: Any, max_records: int, *, needs_tensors: bool = False) -> 
     frame = to_frame(data)
     if frame.empty or not frame.columns.is_unique:
         raise SaveError("data: expected at least one record, and distinct names of columns")
-    sample = _take_rows(data, frame, _choose_rows(frame, max_records))
+    sample = take_records(data, frame, _choose_rows(frame, max_records))
     record = _describe_record(sample.frame, sample.records, is_frame, needs_tensors)
     return sample, record if is_frame else record.model_copy(update={"omitted": _list_omitted_keys(data, frame)})
 
@@ -129,10 +129,11 @@ def _list_omitted_keys(records: Sequence[Mapping[Any, Any]], frame: Any) -> tupl
 
 def take_sample(data: Any, rows: Sequence[int]) -> Sample:
     """Return some records of the data that `read_sample` has accepted."""
-    return _take_rows(data, to_frame(data), rows)
+    return take_records(data, to_frame(data), rows)
 
 
-def _take_rows(data: Any, whole: Any, rows: Sequence[int]) -> Sample:
+def take_records(data: Any, whole: Any, rows: Sequence[int]) -> Sample:
+    """Return some records of `data`, without their index. `whole` is all of it as a DataFrame."""
     frame = whole.iloc[list(rows)].reset_index(drop=True)
     if data is whole:
         return Sample(frame, frame.to_dict("records"), rows)

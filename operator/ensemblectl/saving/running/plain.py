@@ -148,6 +148,8 @@ def _running(subject: str, error_class: type[SaveError] = SaveError) -> Iterator
 
 Watch = Callable[[str], AbstractContextManager[None]]
 """Surrounds a call of the user's code, given its subject in messages."""
+CallMember = Callable[[Model, Flat], Flat]
+"""Returns a member's output for its arguments."""
 
 
 def _watch_nothing(subject: str) -> AbstractContextManager[None]:
@@ -178,43 +180,57 @@ class PlainEnsemble:
         self.is_sealed = False
         """Whether the functions must not run again, because they have side effects. The members still may."""
         self.watch_function: Watch = _watch_nothing
-        self.watch_member: Watch = _watch_nothing
         self._last_preprocessed: Sample | None = None
         self._has_only_rows = True
         """Whether all arguments have had a batch axis for the records of `data`."""
 
     def run(self, sample: Sample) -> Run:
         """Run the whole ensemble. Unless the functions are batched, the sample has one record."""
+        return self._run_steps(sample, self.predict)
+
+    def run_timed(self, sample: Sample, call_member: CallMember) -> Run:
+        """Run records of `data`, whose duration sets the time limit of the probes."""
+        started = time.monotonic()
+        run = self._run_steps(sample, call_member)
+        self.prober.slowest_seconds = max(self.prober.slowest_seconds, time.monotonic() - started)
+        self._has_only_rows &= run.has_rows or run.is_empty
+        return run
+
+    def _run_steps(self, sample: Sample, call_member: CallMember) -> Run:
         arguments = self.preprocess(sample)
-        outputs = {model.name: self.predict(model, arguments[model.function]) for model in self.definition.models}
+        outputs = {model.name: call_member(model, arguments[model.function]) for model in self.definition.models}
         if self.definition.combine is None and not self.definition.is_batched:
             for model in self.definition.models:
                 _check_single_row(model, arguments[model.function], outputs[model.name])
         self._check_output_rows(outputs, len(sample.records))
         return Run(sample, arguments, outputs, self.combine(sample, outputs))
 
+    def run_batch(self, sample: Sample, rows: Sequence[int]) -> Run:
+        """Run several records at once, even if a server passes single ones.
+
+        Only these rows keep their results, or their outputs if no function follows the members.
+        """
+        arguments = self.preprocess(sample)
+        outputs = {model.name: self.predict(model, arguments[model.function]) for model in self.definition.models}
+        if self.definition.combine is not None:
+            return Run(sample, arguments, outputs, self.combine(sample, outputs, rows))
+        if not all(flat.has_count(len(sample.frame)) for flat in outputs.values()):
+            raise SaveError("a member does not return one row for each record")
+        return Run(sample, arguments, {name: flat.take_rows(rows) for name, flat in outputs.items()}, ())
+
     @contextmanager
-    def watching(self, functions: Watch, members: Watch) -> Iterator[None]:
-        """Surround each call in the block."""
-        self.watch_function = functions
-        self.watch_member = members
+    def watching(self, watch: Watch) -> Iterator[None]:
+        """Surround each call of a function in the block."""
+        self.watch_function = watch
         try:
             yield
         finally:
-            self.watch_function = self.watch_member = _watch_nothing
+            self.watch_function = _watch_nothing
 
     def check_unsealed(self) -> None:
         """Raise `SaveError` if the functions must not run. A probe then counts as one that they do not accept."""
         if self.is_sealed:
             raise SaveError("the functions have side effects, so they do not run again")
-
-    def run_timed(self, sample: Sample) -> Run:
-        """Run records of `data`, whose duration sets the time limit of the probes."""
-        started = time.monotonic()
-        run = self.run(sample)
-        self.prober.slowest_seconds = max(self.prober.slowest_seconds, time.monotonic() - started)
-        self._has_only_rows &= run.has_rows or run.is_empty
-        return run
 
     def try_change(self, sample: Sample, changes: Mapping[Any, Any]) -> Run | None:
         """Run the first record with some other values, and return None if the code does not accept them."""
@@ -253,8 +269,7 @@ class PlainEnsemble:
 
     def predict(self, model: Model, arguments: Flat) -> Flat:
         """Return one member's output."""
-        subject = f"member '{model.name}'"
-        with self.watch_member(subject), _running(subject):
+        with _running(f"member '{model.name}'"):
             if model.name in self.calls:
                 output = self._call_model(model, arguments)
             else:

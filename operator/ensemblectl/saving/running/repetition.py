@@ -12,6 +12,7 @@ import pickle
 import random
 import sqlite3
 import sys
+import time
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -31,6 +32,13 @@ from ensemblectl.util.messages import format_names
 _MAX_HASHED_VALUES = 2**22
 """A larger array or table holds weights or reference data, and only its shape counts."""
 
+_MIN_REPEATED_RUNS = 8
+"""Each is repeated twice, so a flip with a probability of one half goes unnoticed once in 65,000 saves."""
+_FURTHER_RUNS_SECONDS = 0.25
+REPETITION_SECONDS = 10.0
+
+RepeatRun = Callable[[int], bool]
+"""Repeats the run at an index, and returns whether its results are the same."""
 _Digests = Counter[str]
 """By the name of each variable."""
 
@@ -50,8 +58,34 @@ class RepetitionWatch:
         """Note the state after the first record, which may have loaded the models."""
         self._loaded = self._compute_digests()
 
+    def repeat_twice(self, repeat: RepeatRun, count: int, seconds: float = REPETITION_SECONDS) -> None:
+        """Repeat as many runs as the time allows, and then the same ones again, after which a cache is as it was."""
+        started = time.monotonic()
+        indices = []
+        differing = []
+        for index in itertools.islice(itertools.cycle(range(count)), max(count, _MIN_REPEATED_RUNS)):
+            indices.append(index)
+            if not repeat(index):
+                differing.append(index)
+            limit = seconds / 2 if len(indices) < _MIN_REPEATED_RUNS else _FURTHER_RUNS_SECONDS
+            if time.monotonic() - started > limit:
+                break
+        with self._observe_state():
+            differing += [index for index in indices if not repeat(index)]
+        if differing:
+            with self._observe_draws():
+                repeat(differing[-1])
+            self._add_other_result()
+
+    def repeat_once(self, repeat: RepeatRun, index: int) -> None:
+        """Repeat only the latest run, for functions whose side effects allow no more."""
+        with self._observe_state(), self._observe_draws():
+            is_same = repeat(index)
+        if not is_same:
+            self._add_other_result()
+
     @contextmanager
-    def observe_state(self) -> Iterator[None]:
+    def _observe_state(self) -> Iterator[None]:
         """Observe a block that repeats the latest records, in the same order."""
         before = self._compute_digests()
         yield
@@ -66,7 +100,7 @@ class RepetitionWatch:
             self._ledger.add_state(f"{self._subject} changes {changed}")
 
     @contextmanager
-    def observe_draws(self) -> Iterator[None]:
+    def _observe_draws(self) -> Iterator[None]:
         """Note whether the block draws random numbers."""
 
         def handle_call(frame: FrameType, event: str, _: Any) -> None:
@@ -79,8 +113,8 @@ class RepetitionWatch:
             yield
         self._has_drawn |= before != list(map(_hash_generator, generators))
 
-    def add_other_result(self) -> None:
-        """Enter that a record has got another result than before. `observe_draws` must have seen it run."""
+    def _add_other_result(self) -> None:
+        """Enter that a record has got another result than before. `_observe_draws` must have seen it run."""
         self._ledger.has_repeatable_results = False
         self.assume_state()
         if self._has_drawn:

@@ -15,7 +15,7 @@ from sklearn.linear_model import Ridge
 
 import ensemblectl
 from ensemble_runtime.errors import EnsembleError
-from ensemblectl.saving.observing.fallbacks import single_rows
+from ensemblectl.saving.observing import whole_data
 from support.saving import assert_same_results, assert_serves, make_customers, read_spec
 
 NUMBERS = ["a", "b", "c"]
@@ -223,7 +223,7 @@ def test_single_rows_before_a_rule_must_match_the_whole_data(tmp_path):
 
 
 def test_check_on_a_part_of_the_data_is_reported(tmp_path, monkeypatch):
-    monkeypatch.setattr(single_rows, "_MAX_BYTES", 1)
+    monkeypatch.setattr(whole_data, "_MAX_BYTES", 1)
     report = save(tmp_path, {"m": (predict_folds, average_by_customer)}, average_folds, data=make_distant_pair())
     assert "256 of the 400 records" in str(report)
 

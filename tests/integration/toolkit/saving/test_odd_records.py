@@ -74,6 +74,24 @@ def test_other_functions_keep_their_batches(tmp_path, function):
     assert not list_fallbacks(save(tmp_path, function))
 
 
+@pytest.mark.parametrize(
+    ("function", "column"),
+    [
+        (read_month, "day"),
+        (put_new_shops_last, "shop"),
+        (lambda frame: frame.units.fillna(frame.units.mean()), "units"),
+    ],
+    ids=["time", "concat", "null"],
+)
+def test_predict_that_an_odd_record_disturbs_gets_single_records(tmp_path, function, column):
+    def predict(frame):
+        return function(frame).tolist()
+
+    report = ensemblectl.save(tmp_path, predict=predict, data=SALES, batched=True, verify=False)
+    (warning,) = [warning for warning in report.warnings if "one record at a time" in warning]
+    assert f"'{column}'" in warning
+
+
 def test_server_honours_a_permuted_index_and_takes_a_large_integer(tmp_path):
     def combine(outputs, frame):
         return put_some_orders_last(frame.assign(units=outputs["m"])) * 2

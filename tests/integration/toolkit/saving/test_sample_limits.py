@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import ensemblectl
-from ensemblectl.saving.observing import observation
+from ensemblectl.saving.observing import tracing
 from support.saving import assert_serves, read_spec
 
 
@@ -82,7 +82,7 @@ def test_record_without_rows_does_not_prevent_an_export(tmp_path, last):
 
 
 def test_sample_ends_at_its_time_limit(tmp_path, monkeypatch):
-    monkeypatch.setattr(observation, "_MAX_RUN_SECONDS", -1)
+    monkeypatch.setattr(tracing, "_MAX_RUN_SECONDS", -1)
     data = [{"x": row} for row in np.eye(9)]
     report = ensemblectl.save(tmp_path, {"m": (np.abs, add_batch_axis)}, add_up, data=data, verify=False)
     assert (report.records, report.total_records) == (4, 9)

@@ -13,8 +13,7 @@ from sklearn.preprocessing import FunctionTransformer
 
 import ensemblectl
 from ensemble_runtime.errors import EnsembleError
-from ensemblectl.saving.observing import arguments
-from ensemblectl.saving.observing.reference import whole_data
+from ensemblectl.saving.observing import arguments, whole_data
 from ensemblectl.saving.reading.sample import read_sample
 
 ROWS = 2000
@@ -67,6 +66,25 @@ def test_step_that_reads_distant_rows_or_the_index_is_rejected(tmp_path, orders,
     with pytest.raises(EnsembleError, match=f"{subject} depends on {cause}"):
         save(tmp_path, orders, *arguments)
     assert not (tmp_path / "saved").exists()
+
+
+@pytest.mark.parametrize("is_frame", [True, False])
+def test_predict_that_reads_distant_rows_is_rejected(tmp_path, orders, is_frame):
+    def predict(batch):
+        return divide_by_mean(pd.DataFrame(batch))[:, 0]
+
+    data = orders if is_frame else orders.to_dict("records")
+    with pytest.raises(EnsembleError, match="function 'predict' depends on the other rows"):
+        ensemblectl.save(tmp_path / "saved", predict=predict, data=data, batched=True, verify=False)
+
+
+def test_predict_gets_all_of_data_without_its_index(tmp_path, orders):
+    def predict(frame):
+        scores = pd.Series(MODEL.predict(select(frame)))
+        return (frame.amount + scores).to_numpy()
+
+    report = ensemblectl.save(tmp_path, {"m": MODEL}, predict=predict, data=orders, batched=True, verify=False)
+    assert not report.warnings
 
 
 def test_list_of_records_is_checked_as_one_table(tmp_path, orders):

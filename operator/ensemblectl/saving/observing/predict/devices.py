@@ -17,7 +17,7 @@ from ensemble_runtime.config import Precision
 from ensemble_runtime.config.transforms.functions import GpuNeeds
 from ensemble_runtime.programs.functions.layout import GpuLayout
 from ensemblectl.saving.observing.observation import Observation
-from ensemblectl.saving.observing.predict.results import compute_results, name_program
+from ensemblectl.saving.observing.results import compute_results, name_program
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import Definition, Model
 from ensemblectl.saving.reading.gpu_state import list_other_gpu_libraries, read_tf32_flags

@@ -10,8 +10,9 @@ import numpy as np
 
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.predict.planning import Exchange, PlannedMember
-from ensemblectl.saving.observing.predict.results import compute_results
-from ensemblectl.saving.observing.predict.tracing import ProgramCopy, Tracer
+from ensemblectl.saving.observing.predict.programs import ProgramCopy, TracedFunction
+from ensemblectl.saving.observing.results import compute_results
+from ensemblectl.saving.observing.tracing import Tracer
 from ensemblectl.saving.reading.definition import Definition, Function
 from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample
@@ -67,14 +68,19 @@ class PredictEnsemble(PlainEnsemble):
                 raise _OversizedProbe
 
         try:
-            return self.trace(sample, None if sample.positions else check_size)
+            return self._trace(sample, None, None if sample.positions else check_size)
         except _OversizedProbe:
             raise SaveError("a synthetic record is far larger than those of `data`") from None
 
-    def trace(self, sample: Sample, before_call: Callable[[Sequence[Any]], None] | None) -> Run:
-        """Like `run`; see `Tracer` for `before_call`."""
-        tracer = Tracer(self.program, before_call)
-        results = compute_results(self, tracer.call, sample)
+    def run_batch(self, sample: Sample, rows: Sequence[int]) -> Run:
+        """See `PlainEnsemble.run_batch`."""
+        return self._trace(sample, rows, before_call=None)
+
+    def _trace(
+        self, sample: Sample, rows: Sequence[int] | None, before_call: Callable[[Sequence[Any]], None] | None
+    ) -> Run:
+        tracer = Tracer()
+        results = compute_results(self, TracedFunction(self.program, tracer, before_call).call, sample, rows)
         return self.build_run(sample, [member.pattern.select(tracer.calls) for member in self._members], results)
 
     def preprocess(self, sample: Sample) -> list[Flat]:

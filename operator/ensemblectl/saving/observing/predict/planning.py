@@ -19,7 +19,7 @@ from ensemble_runtime.programs.functions.predict.methods import CALL
 from ensemble_runtime.programs.functions.predict.whole import stand_for_workers
 from ensemble_runtime.programs.functions.structures import find_form, flatten_arguments
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.observing.predict.tracing import TracedCall
+from ensemblectl.saving.observing.tracing import TracedCall
 from ensemblectl.saving.reading.definition import Definition, Kind, Model, make_unique, read_models, to_object_name
 from ensemblectl.saving.running.equality import is_same_output, is_same_value
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble

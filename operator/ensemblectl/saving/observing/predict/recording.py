@@ -9,14 +9,16 @@ from __future__ import annotations
 import statistics
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from ensemble_runtime.checks.requests import RecordCosts
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.observing.observation import SampleBudget, Workspace
+from ensemblectl.saving.observing.observation import Workspace
 from ensemblectl.saving.observing.predict import devices
-from ensemblectl.saving.observing.predict.tracing import ProgramCopy, Trace, trace_record
+from ensemblectl.saving.observing.predict.programs import ProgramCopy, run_function
 from ensemblectl.saving.observing.predict.varying import find_varying_keys
+from ensemblectl.saving.observing.tracing import Trace, trace_sample
 from ensemblectl.saving.reading.definition import Definition
 from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.running.plain import PlainEnsemble
@@ -57,12 +59,9 @@ class Recording:
 
     def measure_costs(self, traces: Sequence[Trace], members: int) -> RecordCosts:
         """Return the costs of a record, given the traces with the calls that its members compute."""
-        seconds = []
-        rows = 0
-        for trace in traces:
-            seconds.append(trace.seconds - sum(call.seconds for call in trace.calls))
-            rows += sum(call.arguments.rows for call in trace.calls)
-        return RecordCosts(statistics.median(seconds), max(1, rows / len(traces)) / members, self.memory_bytes)
+        seconds = statistics.median(trace.own_seconds for trace in traces)
+        rows = sum(call.arguments.rows for trace in traces for call in trace.calls)
+        return RecordCosts(seconds, max(1, rows / len(traces)) / members, self.memory_bytes)
 
 
 def begin_recording(workspace: Workspace, definition: Definition, count: int) -> tuple[list[int], Recording]:
@@ -95,27 +94,21 @@ def mask_varying(
     """Mask what differs between the reference and the traces, which are the only repetition of some functions."""
     keys = set(base.varying)
     for result, trace in zip(expected, traces, strict=False):
-        keys.update(find_varying_keys(result, trace.result.mask(base.varying)))
+        keys.update(find_varying_keys(result, trace.results[0].mask(base.varying)))
     varying = tuple(sorted(keys))
-    masked_traces = [replace(trace, result=trace.result.mask(varying)) for trace in traces]
+    masked_traces = [replace(trace, results=[trace.results[0].mask(varying)]) for trace in traces]
     return replace(base, varying=varying), [result.mask(varying) for result in expected], masked_traces
 
 
 def _trace_sample(workspace: Workspace, base: Definition, program: ProgramCopy, count: int) -> list[Trace]:
-    plain = PlainEnsemble(base)
-    traces = []
-    budget = SampleBudget()
-    for row in range(count):
-        workspace.progress.show(f"tracing the calls: {row:,} of {count:,} records")
-        sample = workspace.sample.take([row])
-        try:
-            trace = trace_record(plain, program, sample, watches_models=workspace.ledger.has_side_effects)
-        except SaveError as error:
-            raise SaveError(f"from its pickle, {error}" if base.project is None else str(error)) from error
-        traces.append(trace)
-        if budget.is_spent(len(traces), trace.size):
-            break
-    return traces
+    function = partial(run_function, PlainEnsemble(base), program)
+    watched_runs = count if workspace.ledger.has_side_effects else 0
+    try:
+        return trace_sample(
+            function, workspace.sample.take(range(count)), workspace.progress, watched_runs=watched_runs
+        )
+    except SaveError as error:
+        raise SaveError(f"from its pickle, {error}" if base.project is None else str(error)) from error
 
 
 def _select_models(trace: Trace, models: Collection[str]) -> Trace:

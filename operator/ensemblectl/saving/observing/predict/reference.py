@@ -2,33 +2,27 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import cycle, islice
 from typing import Any
 
-from ensemble_runtime.checks import tolerances
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.observing.observation import SampleBudget
 from ensemblectl.saving.observing.predict import devices, varying
-from ensemblectl.saving.observing.predict.results import compare_results, compute_results, name_program
+from ensemblectl.saving.observing.results import compute_results, have_same_results, name_program
+from ensemblectl.saving.observing.tracing import SampleBudget
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import Definition
 from ensemblectl.saving.reading.records.plain_results import Result, VaryingKeys
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.ledger import RunLedger
 from ensemblectl.saving.running.plain import PlainEnsemble
-from ensemblectl.saving.running.repetition import RepetitionWatch
+from ensemblectl.saving.running.repetition import REPETITION_SECONDS, RepetitionWatch
 from ensemblectl.saving.running.user_state import list_functions
 
 _MAX_RECORDS = 128
-_MIN_REPEATED_RECORDS = 8
-_FURTHER_RECORDS_SECONDS = 0.25
 _MIN_LATER_RECORDS = 2
 _SLOW_RUNS = 3
-_REPETITION_SECONDS = 10.0
 
 
 @dataclass(frozen=True)
@@ -100,17 +94,19 @@ def repeat_records(
     reference: Reference,
     ledger: RunLedger,
     watch: RepetitionWatch,
-    seconds: float = _REPETITION_SECONDS,
+    seconds: float = REPETITION_SECONDS,
 ) -> Reference:
     """Return the reference with the parts that change between two runs of a record, and enter state and randomness."""
     repetition = _Repetition(definition, sample, reference)
-    if ledger.has_outside_effects:
-        _repeat_last_record(repetition, sample, ledger, watch)
+    count = len(reference.results)
+    if not ledger.has_outside_effects:
+        watch.repeat_twice(repetition.repeat, count, seconds)
+    elif _can_spare_last_run(sample, count, ledger):
+        ledger.count_run(sample.take([count - 1]))
+        watch.repeat_once(repetition.repeat, count - 1)
     else:
-        _repeat_twice(repetition, watch, seconds)
-    if repetition.differing_row is not None:
-        watch.add_other_result()
-    elif not ledger.has_side_effects:
+        watch.assume_state()
+    if not ledger.has_side_effects:
         repetition.find_durations()
     return repetition.reference
 
@@ -121,23 +117,19 @@ class _Repetition:
     def __init__(self, definition: Definition, sample: Sample, reference: Reference) -> None:
         assert definition.combine is not None
         self.reference = reference
-        self.differing_row: int | None = None
-        """That of a record whose prediction has changed."""
         self._sample = sample
         self._compute = partial(compute_results, PlainEnsemble(definition), definition.combine)
 
-    def run(self, row: int) -> None:
-        """Run a record, and compare its result."""
+    def repeat(self, row: int) -> bool:
+        """Run a record, and return whether its result is the same, apart from the parts that always vary."""
         expected = self.reference.results[row]
         try:
             (repeated,) = self._compute(self._sample.take([row]))
         except SaveError:  # the code may reject a record that it has seen
-            self.differing_row = row
-            return
+            return False
         self.reference = self.reference.add_varying(varying.find_varying_keys(expected, repeated))
         keys = self.reference.varying
-        if compare_results([expected.mask(keys)], [repeated.mask(keys)], tolerances.FP32)[0]:
-            self.differing_row = row
+        return have_same_results([expected.mask(keys)], [repeated.mask(keys)])
 
     def find_durations(self) -> None:
         """A rounded duration may have been equal so far, and only some records may have one."""
@@ -149,33 +141,8 @@ class _Repetition:
             self.reference = self.reference.add_varying(varying.find_varying_keys(results[row], repeated))
 
 
-def _repeat_twice(repetition: _Repetition, watch: RepetitionWatch, seconds: float) -> None:
-    """Run as many records as the time allows, and then the same ones again, after which a cache is as it was."""
-    count = len(repetition.reference.results)
-    started = time.monotonic()
-    rows = []
-    for row in islice(cycle(range(count)), max(count, _MIN_REPEATED_RECORDS)):
-        repetition.run(row)
-        rows.append(row)
-        limit = seconds / 2 if len(rows) < _MIN_REPEATED_RECORDS else _FURTHER_RECORDS_SECONDS
-        if time.monotonic() - started > limit:
-            break
-    with watch.observe_state():
-        for row in rows:
-            repetition.run(row)
-    if repetition.differing_row is not None:
-        with watch.observe_draws():
-            repetition.run(repetition.differing_row)
-
-
-def _repeat_last_record(repetition: _Repetition, sample: Sample, ledger: RunLedger, watch: RepetitionWatch) -> None:
-    """Spend the second run of one record, if the later steps can do without it."""
-    count = len(repetition.reference.results)
+def _can_spare_last_run(sample: Sample, count: int, ledger: RunLedger) -> bool:
+    """Return whether the later steps can do without the second run of the last of so many records."""
     rows = ledger.select_rows(sample, range(count), at_least=0)
     needed = _MIN_LATER_RECORDS + (devices.MIN_RESERVED_ROWS if devices.may_use_gpu() else 0)
-    if len(rows) <= needed or rows[-1] != count - 1:
-        watch.assume_state()
-        return
-    ledger.count_run(sample.take(rows[-1:]))
-    with watch.observe_state(), watch.observe_draws():
-        repetition.run(rows[-1])
+    return len(rows) > needed and rows[-1] == count - 1

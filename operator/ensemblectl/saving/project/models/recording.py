@@ -8,11 +8,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
-from ensemblectl.saving.observing.observation import SampleBudget
+from ensemblectl.saving.observing.predict.programs import ImportedProgram, run_function
 from ensemblectl.saving.observing.predict.recording import Recording
-from ensemblectl.saving.observing.predict.tracing import ImportedProgram, Trace, trace_record
+from ensemblectl.saving.observing.tracing import SampleBudget, Trace, trace_run
 from ensemblectl.saving.project.models.discovery import FoundModel, ModelFinder
 from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample
@@ -46,11 +47,11 @@ class CallRecorder:
             if _make_key(found) not in {*self._program.models, *self._wrappers}:
                 self._program.add_model(_make_key(found), found.model)
         with self._finder.observe():
-            trace = trace_record(self._plain, self._program, sample, watches_models=True)
+            trace = trace_run(partial(run_function, self._plain, self._program), sample, watches_models=True)
         self._traces.append(trace)
         self._open_wrappers(trace)
         self.is_full = self._budget.is_spent(len(self._traces), trace.size)
-        return trace.result
+        return trace.results[0]
 
     def _open_wrappers(self, trace: Trace) -> None:
         """Trace the inner networks of each model none of whose calls has fit. No record can run again for that."""

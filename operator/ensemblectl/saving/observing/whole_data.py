@@ -1,6 +1,8 @@
-"""Calls the batched code on `data` as it is, and compares the sampled rows with the runs on the sample.
+"""Calls batched code on all of `data`, and compares the sampled rows with the runs on the sample.
 
-A sample hides what a result owes to the index or to distant rows: 64 scattered records may share no customer.
+A sample hides what a result owes to the index or to distant rows: 64 scattered records may share no customer. Where the
+values between the steps are rows, each step is checked alone, so that slow networks need not compute all of `data`.
+Otherwise the whole program runs on ever more records.
 """
 
 from __future__ import annotations
@@ -12,10 +14,10 @@ from typing import Any
 
 import numpy as np
 
-from ensemblectl.saving.errors import DependenceError, SaveError
-from ensemblectl.saving.observing.independence import describe_dependence
+from ensemblectl.saving.errors import DependenceError, SaveError, describe_dependence
+from ensemblectl.saving.observing.results import have_same_results
 from ensemblectl.saving.reading.definition import Function, Model
-from ensemblectl.saving.reading.sample import Sample, to_frame
+from ensemblectl.saving.reading.sample import Sample, take_records, to_frame
 from ensemblectl.saving.running.equality import are_same_results, is_padded, is_same_output, is_same_value
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run, is_table
 
@@ -25,14 +27,20 @@ _MAX_MEMBER_SECONDS = 30.0
 _MIN_TIMED_SECONDS = 0.25
 """A shorter call consists mostly of a fixed cost, so it overestimates the time for all rows."""
 _GROWTH = 8
+_MAX_PROGRAM_SECONDS = 30.0
+_PROGRAM_GROWTH = 4
+_INDEXED_RUNS = 8
 _UNCHECKED = "so only a sample shows that it does not depend on the index or on other rows"
 
 
 def check_whole_data(plain: PlainEnsemble, data: Any, runs: Sequence[Run], warnings: list[str]) -> None:
     """Raise `SaveError` if a step gives a sampled record another result within `data` than in these runs."""
     definition = plain.definition
+    if not definition.is_batched:
+        _check_program(plain, data, runs, warnings)
+        return
     models = [model for model in definition.models if _may_read_other_rows(model, runs[0])]
-    if not definition.is_batched or not (definition.has_user_code or models):
+    if not (definition.has_user_code or models):
         return
     whole = _WholeData(plain, to_frame(data), runs, warnings)
     for index, function in enumerate(definition.functions):
@@ -54,7 +62,65 @@ def check_index_unneeded(plain: PlainEnsemble, data: Any, sample: Sample) -> Non
     indexed = replace(sample, frame=to_frame(data).iloc[list(sample.positions)])
     has_own_index = not indexed.frame.index.equals(sample.frame.index)
     if has_own_index and plain.prober.attempt(plain.run, indexed) is not None:
-        raise describe_index("the ensemble")
+        raise _describe_index("the ensemble")
+
+
+def _check_program(plain: PlainEnsemble, data: Any, runs: Sequence[Run], warnings: list[str]) -> None:
+    """Compare runs of single records with one call of the whole program."""
+    if has_same_rows(_run_largest_batch(plain, data, runs, warnings), runs):
+        return
+    if _reads_index(plain, data, runs):
+        raise _describe_index(plain.definition.subject)
+    raise describe_dependence(plain.definition.subject)
+
+
+def _run_largest_batch(plain: PlainEnsemble, data: Any, runs: Sequence[Run], warnings: list[str]) -> Run:
+    """Run the sampled rows among ever more of the others, and return the largest call within the limits."""
+    frame = to_frame(data)
+    sampled = [run.sample.positions[0] for run in runs]
+    kept = np.sort(sampled)
+    largest = None
+    while True:
+        started = time.monotonic()
+        # A server gives `predict` no index. It may rely on that, as in `concat([frame, scores], axis=1)`.
+        keeps_index = plain.definition.predict is None
+        batch = Sample(frame.iloc[kept], records=()) if keeps_index else take_records(data, frame, kept.tolist())
+        try:
+            largest = plain.run_batch(batch, np.searchsorted(kept, sampled).tolist())
+        except SaveError as error:
+            if largest is None:
+                raise
+            cause = str(error)  # a server fails on such a record too, which is no wrong result
+            break
+        if len(kept) == len(frame):
+            return largest
+        next_seconds = _PROGRAM_GROWTH * (time.monotonic() - started)
+        if next_seconds > _MAX_PROGRAM_SECONDS or _PROGRAM_GROWTH * largest.size > _MAX_BYTES:
+            cause = "more would take too much time or memory"
+            break
+        kept = np.union1d(np.arange(min(len(frame), _PROGRAM_GROWTH * len(kept))), sampled)
+    checked = f"{len(largest.sample.frame):,} of the {len(frame):,} records"
+    warnings.append(f"only {checked} show that the results do not depend on other rows, because {cause}")
+    return largest
+
+
+def _reads_index(plain: PlainEnsemble, data: Any, runs: Sequence[Run]) -> bool:
+    frame = to_frame(data)
+    for run in runs[:_INDEXED_RUNS]:
+        indexed = plain.prober.attempt(plain.run, replace(run.sample, frame=frame.iloc[list(run.sample.positions)]))
+        if indexed is not None and not has_same_rows(indexed, [run]):
+            return True
+    return False
+
+
+def has_same_rows(batch: Run, runs: Sequence[Run]) -> bool:
+    """Return whether each row of `PlainEnsemble.run_batch` matches the run of its record alone."""
+    if batch.results:
+        return have_same_results(batch.results, [run.results[0] for run in runs])
+    for row, run in enumerate(runs):
+        if not all(is_same_output(flat.take_rows([row]), run.outputs[name]) for name, flat in batch.outputs.items()):
+            return False
+    return True
 
 
 def _may_read_other_rows(model: Model, run: Run) -> bool:
@@ -64,7 +130,7 @@ def _may_read_other_rows(model: Model, run: Run) -> bool:
     return takes_table and not is_library_code
 
 
-def describe_index(subject: str) -> SaveError:
+def _describe_index(subject: str) -> SaveError:
     """Return the error for a step that reads the index of `data`."""
     return DependenceError(
         f"{subject} depends on the index of `data`, which a request does not have; pass `data.reset_index()`, and "
@@ -125,7 +191,7 @@ class _WholeData:
                 continue
             indexed = self._plain.prober.attempt(self._call_function, function, self._restore_index(run))
             needs_index = indexed is not None and not is_same_value(indexed, run.arguments[index])
-            raise describe_index(subject) if needs_index else describe_dependence(subject)
+            raise _describe_index(subject) if needs_index else describe_dependence(subject)
         return arguments
 
     def _has_same_arguments(self, function: int, expected: Flat, run: Run) -> bool:
@@ -160,7 +226,7 @@ class _WholeData:
             indexed = self._plain.call_function(function, self._restore_index(run))
             with_index = self._plain.prober.attempt(self._plain.predict, model, indexed)
             needs_index = with_index is not None and not is_same_output(with_index, actual)
-            raise describe_index(subject) if needs_index else describe_dependence(subject)
+            raise _describe_index(subject) if needs_index else describe_dependence(subject)
 
     def _predict_in_time(self, model: Model, arguments: Flat) -> Flat:
         """Return the output for all rows, unless calls with fewer show that it would take too long."""
@@ -195,7 +261,7 @@ class _WholeData:
                 continue
             indexed = self._plain.prober.attempt(self._plain.combine, self._restore_index(run), run.outputs)
             needs_index = indexed is not None and not are_same_results(indexed, run.results)
-            raise describe_index(subject) if needs_index else describe_dependence(subject)
+            raise _describe_index(subject) if needs_index else describe_dependence(subject)
 
     def _spread_outputs(self, runs: Sequence[Run], rows: Sequence[int]) -> Mapping[str, Flat]:
         """Return outputs for all rows. These rows have their own, and the others repeat them."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ensemble_runtime.checks.results import PairedValues
-from ensemble_runtime.checks.tolerances import Tolerance
+from ensemble_runtime.checks.tolerances import FP32, Tolerance
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.programs.functions.project.entry import find_project_app
 from ensemble_runtime.programs.functions.results.conversion import split_result
@@ -23,8 +23,10 @@ def name_program() -> str:
     return "function 'predict'" if find_project_app() is None else "the app"
 
 
-def compute_results(plain: PlainEnsemble, function: Callable[[Any], Any], sample: Sample) -> list[Result]:
-    """Return the result of each record. Unless `predict` is batched, the sample has one.
+def compute_results(
+    plain: PlainEnsemble, function: Callable[[Any], Any], sample: Sample, rows: Sequence[int] | None = None
+) -> list[Result]:
+    """Return the result of each record, or only of these rows. Unless `predict` is batched, the sample has one.
 
     Raises:
         SaveError: The function fails.
@@ -38,9 +40,16 @@ def compute_results(plain: PlainEnsemble, function: Callable[[Any], Any], sample
         with plain.watch_function(name_program()):
             result = function(argument)
         by_record = split_result(result, len(sample.records)) if layout.is_batched else [result]
-        return [Result(value, is_named=has_names(value)).mask(plain.definition.varying) for value in by_record]
+        wanted = by_record if rows is None else [by_record[row] for row in rows]
+        return [Result(value, is_named=has_names(value)).mask(plain.definition.varying) for value in wanted]
     except Exception as error:  # the user's code may raise anything
         raise SaveError(f"{name_program()} fails on `data`: {summarize_error(error)}") from error
+
+
+def have_same_results(expected: Sequence[Result], actual: Sequence[Result]) -> bool:
+    """Return whether two runs of a whole program agree. Its models round, so they get the tolerance of a member."""
+    differing, _ = compare_results(expected, actual, FP32)
+    return not differing
 
 
 def compare_results(expected: Sequence[Result], actual: Sequence[Result], tolerance: Tolerance) -> tuple[int, float]:

@@ -1,4 +1,7 @@
-"""Compares the copies of torch modules, which `save` exports, with the user's own modules."""
+"""Compares the copies of torch modules, which `save` exports, with the user's own modules.
+
+A composed program runs on those copies, as a server does. A check against its runs alone would share their faults.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from ensemblectl.saving.tensors.signature import Signature
 from ensemblectl.util.messages import format_names
 
 if TYPE_CHECKING:
-    from ensemblectl.saving.observing.reference.live_modules import LiveModule
+    from ensemblectl.saving.observing.live_modules import LiveModule
 
 OwnOutputs = Mapping[str, Sequence[Flat]]
 """By the user's name of each torch module, its own output in each run."""
@@ -61,7 +64,7 @@ def run_own_models(
 
 
 def _run_module(plain: PlainEnsemble, model: Model, runs: Sequence[Run], notes: list[str]) -> list[Flat] | None:
-    from ensemblectl.saving.observing.reference.live_modules import LiveModule  # it imports torch
+    from ensemblectl.saving.observing.live_modules import LiveModule  # it imports torch
 
     live = LiveModule(model.original)
     notes += _list_changes(live)

@@ -1,46 +1,39 @@
-"""Runs the user's `predict` as the reference, and plans the calls of its models that members can compute."""
+"""Observes a `predict` or an app, first with members for the calls of its models, and then if necessary without.
+
+Members only make the function faster. So whatever keeps a call from fitting one becomes a reason in the report, and
+not an error. The reference is always the user's own function on the user's own objects.
+"""
 
 from __future__ import annotations
 
 import math
 import sys
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from ensemble_runtime.checks import tolerances
-from ensemble_runtime.checks.requests import StoredRequest
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.programs.functions.predict.methods import CALL
 from ensemblectl.saving.errors import DependenceError, SaveError, UnconvertedError
-from ensemblectl.saving.observing.cases import StoredCases, limit_cases
-from ensemblectl.saving.observing.clock import find_clock_use
-from ensemblectl.saving.observing.independence import extend_categories
-from ensemblectl.saving.observing.keys import describe_keys
-from ensemblectl.saving.observing.nulls import choose_nulls
+from ensemblectl.saving.observing.cases import record_cases
 from ensemblectl.saving.observing.observation import Observation, Workspace
+from ensemblectl.saving.observing.observer import observe_program
 from ensemblectl.saving.observing.predict import devices
-from ensemblectl.saving.observing.predict.cases import CaseRecorder
 from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
-from ensemblectl.saving.observing.predict.independence import check_batches
 from ensemblectl.saving.observing.predict.planning import PlannedMember, plan_members, plan_placeholder
+from ensemblectl.saving.observing.predict.programs import ImportedProgram, ProgramCopy
 from ensemblectl.saving.observing.predict.recording import Recording, begin_recording, mask_varying
 from ensemblectl.saving.observing.predict.reference import Reference, run_reference
-from ensemblectl.saving.observing.predict.results import compare_results
-from ensemblectl.saving.observing.predict.tracing import ImportedProgram, ProgramCopy, Trace
+from ensemblectl.saving.observing.results import compare_results
+from ensemblectl.saving.observing.tracing import Trace
 from ensemblectl.saving.packing.capture.findings import get_captures
 from ensemblectl.saving.packing.capture.outside import record_opened_files
 from ensemblectl.saving.reading.definition import Definition, Kind, Model, read_models
 from ensemblectl.saving.reading.records.plain_results import Result
-from ensemblectl.saving.running.equality import is_same_output
-from ensemblectl.saving.running.plain import Run
 from ensemblectl.saving.running.user_state import preserve_user_state
-from ensemblectl.saving.tensors.null_words import add_literal_values
-from ensemblectl.saving.tensors.padding import add_paddings
-from ensemblectl.saving.tensors.probes import run_probes
-from ensemblectl.saving.tensors.signature import Signature, derive_signature
 from ensemblectl.util.messages import format_names
 
 if TYPE_CHECKING:
@@ -158,7 +151,7 @@ def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result],
     warnings = list(_describe_varying(base))
     drift = 0.0
     if workspace.ledger.has_independent_results:
-        drift = _measure_drift(base.models, expected[: len(traces)], [trace.result for trace in traces], warnings)
+        drift = _measure_drift(base.models, expected[: len(traces)], [trace.results[0] for trace in traces], warnings)
     obstacles: dict[str, str] = {}
     for trace in traces:
         obstacles = dict(trace.obstacles) | obstacles
@@ -171,25 +164,21 @@ def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result],
     runs = []
     for row, trace in enumerate(traces):
         exchanges = [member.exchanges[row] for member in members]
-        runs.append(plain.build_run(workspace.sample.take([row]), exchanges, [trace.result]))
+        runs.append(plain.build_run(trace.sample, exchanges, trace.results))
 
-    signature, probes = _derive_signature(workspace, plain, runs, warnings)
-    recorder = CaseRecorder(plain, signature)
-    probe_requests = _record_probes(plain, signature, probes)
-    cases = _record_cases(recorder, runs, traces, probe_requests, is_sealed=plain.is_sealed)
-    clock = find_clock_use(plain, signature, runs, warnings)
+    observation = observe_program(workspace, plain, runs, warnings)
+    signature, clock = observation.signature, observation.clock
     if clock.results:
         clock = replace(clock, inputs=tuple(spec.name for spec in signature.inputs))
-    return Observation(
-        plain,
-        runs,
-        signature,
-        clock,
-        drift,
-        [*plain.notes, *warnings],
+    cases, original_calls = record_cases(plain, signature, runs, traces)
+    return replace(
+        observation,
+        clock=clock,
+        warnings=[*plain.notes, *warnings],
+        drift=drift,
         cases=cases,
         originals=base.models,
-        calls=_describe_calls(plain, recorder.original_calls, obstacles),
+        calls=_describe_calls(plain, original_calls, obstacles),
         planned_models={member.pattern.call.model for member in members}.difference(obstacles),
         costs=recording.measure_costs(traces, len(members)) if plain.is_sealed else None,
     )
@@ -233,82 +222,6 @@ def _measure_drift(
     if differing:
         warnings.append(f"{summary}, which round differently than your own modules")
     return largest
-
-
-def _derive_signature(
-    workspace: Workspace, plain: PredictEnsemble, runs: Sequence[Run], warnings: list[str]
-) -> tuple[Signature, Sequence[Run]]:
-    """Return the signature, and the synthetic runs that are to be verified."""
-    sample = workspace.sample
-    record = choose_nulls(plain, sample, workspace.record, warnings)
-    record = describe_keys(plain, sample, runs, record, warnings)
-    if plain.definition.takes_frames:
-        record = extend_categories(plain, runs[0], record)
-    assert plain.definition.predict is not None
-    batches = check_batches(plain, runs, record) if plain.definition.predict.is_batched else []
-    # The rows of a batch count as those of one record, which a member may have to see together.
-    batches = [replace(run, sample=runs[0].sample, results=()) for run in _list_rounds(batches)]
-    probes = run_probes(plain, sample, record, workspace.make_folder(), has_dtypes=hasattr(workspace.data, "dtypes"))
-    probes = replace(probes, resized=_list_rounds(probes.resized))
-    # A record that the tensors do not allow runs on the originals, so the warnings about such records do not apply.
-    signature = derive_signature(plain, record, [*_list_rounds(runs), *batches], probes, [])
-    signature = add_paddings(plain, signature)
-    kept = {id(run.sample) for run in signature.runs}
-    return add_literal_values(signature, workspace.data), [run for run in probes.missing if id(run.sample) in kept]
-
-
-def _list_rounds(runs: Sequence[Run]) -> list[Run]:
-    rounds = []
-    for run in runs:
-        rounds += [run, *run.later_rounds]
-    return rounds
-
-
-def _record_cases(
-    recorder: CaseRecorder,
-    runs: Sequence[Run],
-    traces: Sequence[Trace],
-    probes: Iterable[StoredRequest],
-    *,
-    is_sealed: bool,
-) -> StoredCases:
-    def record(row: int) -> StoredRequest:
-        return _repeat_calls(recorder, runs[row], traces[row]) if is_sealed else _record_case(recorder, runs[row])
-
-    # The first request is the one that is profiled, so it must have a call.
-    first, *others = sorted(range(len(runs)), key=lambda row: not traces[row].calls)
-    return limit_cases([record(first)], list(probes), map(record, others))
-
-
-def _record_case(recorder: CaseRecorder, run: Run) -> StoredRequest:
-    try:
-        request, served = recorder.record_case(run)
-    except SaveError as error:
-        raise SaveError(f"with the outputs of members, {error}") from error
-    differing, _ = compare_results(run.results, served, tolerances.FP32)
-    if differing:
-        raise SaveError("its result changes when the arguments and outputs of its models are sent as tensors")
-    return request
-
-
-def _repeat_calls(recorder: CaseRecorder, run: Run, trace: Trace) -> StoredRequest:
-    try:
-        request, outputs = recorder.repeat_calls(run, trace.calls)
-    except Exception as error:  # the user's models may raise anything
-        raise SaveError(f"a recorded call of a model fails with {summarize_error(error)}") from error
-    if not all(map(is_same_output, [call.output for call in trace.calls], outputs)):
-        raise SaveError("the output of a model changes when its arguments and outputs are sent as tensors")
-    return request
-
-
-def _record_probes(plain: PredictEnsemble, signature: Signature, probes: Sequence[Run]) -> Iterator[StoredRequest]:
-    """Yield the requests that fit the members. Any other would make each replica run an own method at its start."""
-    recorder = CaseRecorder(plain, signature)
-    for run in probes:
-        recorder.original_calls.clear()
-        request = plain.prober.attempt(_record_case, recorder, run)
-        if request is not None and not recorder.original_calls:
-            yield request
 
 
 def _describe_calls(

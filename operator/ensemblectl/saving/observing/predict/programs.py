@@ -1,14 +1,16 @@
-"""Runs `predict` as a transform worker will, from its pickle, and records the calls of its models."""
+"""Runs `predict` as a transform worker will, and intercepts the calls of its models for the tracer.
+
+A live function runs from its pickle, so that `save` sees what a server will, and changes none of the user's objects. A
+project has already been imported from its stored copy.
+"""
 
 from __future__ import annotations
 
 import io
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -19,46 +21,13 @@ from ensemble_runtime.programs.functions.predict.arguments import needs_gradient
 from ensemble_runtime.programs.functions.predict.methods import CALL, ROUTED_METHODS, Method, route_method
 from ensemble_runtime.programs.functions.predict.state import ModelState
 from ensemble_runtime.programs.functions.structures import flatten_arguments, flatten_output, to_array
-from ensemblectl.saving.observing.predict.results import compute_results
+from ensemblectl.saving.observing.results import compute_results
+from ensemblectl.saving.observing.tracing import TracedCall, Tracer
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.reading.records.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample
-from ensemblectl.saving.running.plain import Flat, PlainEnsemble, copy_leaf, measure_flats
-from ensemblectl.saving.running.side_effects import SideEffectWatch
-
-_CALL_BYTES = 2**18
-"""Each call counts as this much memory too, which limits the sample of a function with long loops."""
-
-
-@dataclass(frozen=True)
-class TracedCall:
-    """One call of a model that a member could compute."""
-
-    model: str
-    method: str
-    arguments: Flat
-    """The pair of its positional and its keyword arguments."""
-    output: Flat
-    seconds: float
-    """The CPU time of the own method."""
-
-
-@dataclass(frozen=True)
-class Trace:
-    """One run of a record."""
-
-    calls: Sequence[TracedCall]
-    obstacles: Mapping[str, str]
-    """See `Tracer.obstacles`."""
-    result: Result
-    seconds: float
-    """The CPU time of the whole run."""
-
-    @property
-    def size(self) -> int:
-        """About the bytes of its calls."""
-        return sum(_CALL_BYTES + measure_flats([call.arguments, call.output]) for call in self.calls)
+from ensemblectl.saving.running.plain import Flat, PlainEnsemble, copy_leaf
 
 
 class ProgramCopy:
@@ -147,23 +116,16 @@ def _replace_modules(modules: Mapping[str, Any]) -> Iterator[None]:
         sys.modules.update(earlier)
 
 
-class Tracer:
-    """Runs the function on the own methods, and records the outermost calls."""
+class TracedFunction:
+    """Runs the function on the own methods, and passes the outermost calls of its models to a tracer."""
 
     def __init__(
-        self,
-        program: ProgramCopy,
-        before_call: Callable[[Sequence[Any]], None] | None = None,
-        *,
-        watches_models: bool = False,
+        self, program: ProgramCopy, tracer: Tracer, before_call: Callable[[Sequence[Any]], None] | None = None
     ) -> None:
-        """`before_call` gets the arrays of each call. `watches_models` finds the calls that have side effects."""
-        self.calls: list[TracedCall] = []
-        self.obstacles: dict[str, str] = {}
-        """By model, why some call of it cannot go to a member."""
+        """`before_call` gets the arrays of each call."""
         self._program = program
+        self._tracer = tracer
         self._before_call = before_call
-        self._watches_models = watches_models
         self._thread = threading.local()
 
     def call(self, argument: Any) -> Any:
@@ -175,7 +137,7 @@ class Tracer:
                 for undo in filter(None, undos):
                     undoing.callback(undo)
                 if not any(undos):
-                    self.obstacles[name] = "a plain function has no method that could be replaced"
+                    self._tracer.obstacles[name] = "a plain function has no method that could be replaced"
             return self._program.call(argument)
 
     def _trace(self, name: str, method: str, own: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -186,34 +148,31 @@ class Tracer:
             self._before_call(() if arguments is None else arguments.leaves)
         is_unchanged = self._check_state(name)
 
-        watch = SideEffectWatch()
-        started = time.process_time()
         self._thread.is_in_call = True
         try:
-            with self._record_writes(name) as written, watch.observe() if self._watches_models else nullcontext():
-                output = own(*args, **kwargs)
+            with self._record_writes(name) as written:
+                output, seconds = self._tracer.call_model(name, partial(own, *args, **kwargs))
         finally:
             self._thread.is_in_call = False
-        seconds = time.process_time() - started
 
-        if watch.effect is not None:
-            self._program.unsuitable[name] = f"its own method {watch.effect}"
+        if name in self._tracer.effects:
+            self._program.unsuitable[name] = f"its own method {self._tracer.effects[name]}"
         elif written or (is_unchanged and self._program.states[name].has_kept_state()):
             self._program.unsuitable[name] = "its own method leaves state behind"
         elif is_unchanged and arguments is not None:
-            self.calls.append(TracedCall(name, method, arguments, _copy_output(output), seconds))
+            self._tracer.calls.append(TracedCall(name, method, arguments, _copy_output(output), seconds))
         return output
 
     def _check_state(self, name: str) -> bool:
         state = self._program.states[name]
         if not state.is_in_eval_mode():
-            self.obstacles.setdefault(name, "it is in training mode; call its `eval()`")
+            self._tracer.obstacles.setdefault(name, "it is in training mode; call its `eval()`")
             return False
         if state.is_too_large:
-            self.obstacles.setdefault(name, "its arrays are too large to check for a change before each call")
+            self._tracer.obstacles.setdefault(name, "its arrays are too large to check for a change before each call")
             return False
         if not state.is_unchanged():
-            self.obstacles.setdefault(name, "the function changes its weights or its settings")
+            self._tracer.obstacles.setdefault(name, "the function changes its weights or its settings")
             return False
         return True
 
@@ -228,10 +187,10 @@ class Tracer:
         try:
             structure, leaves = flatten_arguments((args, kwargs))
         except TypeError as error:
-            self.obstacles.setdefault(name, f"no tensors hold its arguments: {error}")
+            self._tracer.obstacles.setdefault(name, f"no tensors hold its arguments: {error}")
             return None
         if needs_gradients(leaves):
-            self.obstacles.setdefault(name, "the function takes gradients across its calls")
+            self._tracer.obstacles.setdefault(name, "the function takes gradients across its calls")
             return None
         return Flat(structure, list(map(copy_leaf, leaves)))
 
@@ -241,13 +200,6 @@ def _copy_output(output: Any) -> Flat:
     return Flat(structure, [to_array(leaf).copy() for leaf in leaves])
 
 
-def trace_record(plain: PlainEnsemble, program: ProgramCopy, sample: Sample, *, watches_models: bool) -> Trace:
-    """Run the one record of a sample; see `Tracer`.
-
-    Raises:
-        SaveError: The function fails.
-    """
-    tracer = Tracer(program, watches_models=watches_models)
-    started = time.process_time()
-    (result,) = compute_results(plain, tracer.call, sample)
-    return Trace(tracer.calls, tracer.obstacles, result, time.process_time() - started)
+def run_function(plain: PlainEnsemble, program: ProgramCopy, sample: Sample, tracer: Tracer) -> list[Result]:
+    """With its first two arguments, this is the `Program` of a `predict` or an app."""
+    return compute_results(plain, TracedFunction(program, tracer).call, sample)
