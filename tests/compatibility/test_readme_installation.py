@@ -25,6 +25,7 @@ pytestmark = pytest.mark.timeout(1800)
 
 HERE = Path(__file__).parent
 README = Page("README.md")
+TUTORIAL = Page("docs/start/first-ensemble.md")
 KERNEL, NESTED = "trees.cpu.numba", "trees.cpu.nested"
 OLDER_LIBRARIES = (
     *("numpy==1.26.4", "pandas==2.1.4", "pyarrow==14.0.2", "mlflow==2.11.3"),
@@ -93,7 +94,7 @@ def assert_served(installation: Installation, name: str, engines: Mapping[str, s
 
 def assert_examples_use_the_kernel(installation: Installation) -> dict[str, str]:
     """Return what `save` has reported on the engines of the second example."""
-    installation.run("python", "-c", README.find("ensemblectl.save").text + RECORD_FLOWERS)
+    installation.run("python", "-c", TUTORIAL.find("ensemblectl.save").text + RECORD_FLOWERS)
     assert_served(installation, "iris", {"lgb": KERNEL, "xgb": KERNEL})
 
     installation.run("python", HERE / "save_houses.py")

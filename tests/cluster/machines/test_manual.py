@@ -1,4 +1,4 @@
-"""Follows the README and the cluster guides on real nodes, with `ensemblectl` from a wheel.
+"""Follows the cluster guides on real nodes, with `ensemblectl` from a wheel.
 
 The guides continue with one ensemble, whose Events and revisions they show, so one test runs them in order.
 """
@@ -6,7 +6,6 @@ The guides continue with one ensemble, whose Events and revisions they show, so 
 from __future__ import annotations
 
 import json
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -30,6 +29,7 @@ from support.wheels import install_wheel
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 VERSION = yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"]
 REBUILT_TAG = f"{VERSION}-onnx-2"
+TUTORIAL = Page("docs/start/first-ensemble.md")
 PROBLEM_AND_REMEDY = r"\A(.+\n)+|^What to do[\s\S]*"
 """The parts of the output of `explain` before and after the plan."""
 
@@ -72,8 +72,8 @@ def test_cluster_guides(guides: Guides) -> None:
 
     guides.install_operator(install)
     guides.list_gpus(Page("docs/lifecycle/cluster/gpus.md"))
-    guides.deploy_ensemble(Page("README.md"), push)
-    guides.send_first_request(Page("README.md"))
+    guides.deploy_ensemble(push)
+    guides.send_first_request()
     guides.keep_manifest(push)
     guides.read_status(Page("docs/lifecycle/monitor/status.md"))
     guides.expose_service(Page("docs/lifecycle/deploy/expose.md"))
@@ -117,22 +117,22 @@ class Guides:
     def list_gpus(self, page: Page) -> None:
         assert "Labels" in self._type(page, "ensemblectl inventory")
 
-    def deploy_ensemble(self, readme: Page, push: Page) -> None:
+    def deploy_ensemble(self, push: Page) -> None:
         self._reader.run("kubectl cordon node-1")  # it holds the operator, and the ensemble of other tests
-        self._type(readme, "ensemblectl.save")
+        self._reader.run_cell(TUTORIAL.find("ensemblectl.save").text)
         self._type(push, "create secret")
         assert "samples" in self._type(push, "--dry-run")
         for command in ("ensemblectl push iris/ensemble.yaml s3://models/iris --secret", "kubectl wait", "get ie"):
-            # Only the first push uploads, so both pages show the same run.
-            assert push.find(command).text == readme.find(command).text
-            self._reader.show(push.find(command), self._type(readme, command))
+            self._type(push, command)
 
-    def send_first_request(self, readme: Page) -> None:
-        command = shlex.split(readme.find("port-forward").text.removesuffix("&"))
+    def send_first_request(
+        self,
+    ) -> None:
+        command = ["kubectl", "port-forward", "service/iris", "8000"]
         forwarder = Screen(command, self._reader.folder, self._reader.environment)
         try:
             forwarder.wait_for("Forwarding")
-            (served,) = json.loads(self._type(readme, "curl"))["predictions"]
+            (served,) = json.loads(self._reader.run(TUTORIAL.find("curl").text))["predictions"]
         finally:
             forwarder.process.terminate()
             forwarder.finish()

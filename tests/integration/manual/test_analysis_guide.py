@@ -11,13 +11,13 @@ from support.manual.pages import Page
 from support.manual.reader import Reader
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
-README = Page("README.md")
+TUTORIAL = Page("docs/start/first-ensemble.md")
 
 
 def test_watch_rejects_swapped_labels_and_promotes_a_retraining(reader: Reader) -> None:
     page = Page("docs/lifecycle/retrain/analyze-a-change.md")
     _, settings = (yaml.safe_load(block.text) for block in blocks("yaml") if block.page == page.path)
-    training = README.find("ensemblectl.save").text
+    training = TUTORIAL.find("ensemblectl.save").text
     reader.run_cell(training.replace("data=flowers", f"data=flowers, verify=False, manifest={{'spec': {settings}}}"))
     watch = page.find("--watch")
     reader.serve(watch.text)

@@ -63,7 +63,6 @@ def test_installation(reader: Reader) -> None:
 
 @pytest.mark.slow
 def test_first_tutorial(reader: Reader) -> None:
-    """The README has the same example."""
     page = Page("docs/start/first-ensemble.md")
     install(reader, page)
     served = read_predictions(find_output(reader.follow(page), "curl"))
@@ -127,7 +126,9 @@ def test_project_and_live_function(reader: Reader) -> None:
     assert "linear, trees: its calls of `predict` are planned" in report
 
     reader.type(page.find("ensemblectl up"))
-    (served,) = read_predictions(reader.type(page.find("curl")))
+    response = reader.type(page.find("curl"))
+    reader.show(Page("README.md").find("curl"), response)
+    (served,) = read_predictions(response)
     reader.stop()
     assert "trees: its calls of `predict` are planned" in reader.type(page.find("ensemblectl.save"))
 

@@ -1,4 +1,4 @@
-"""The README's ensemble `iris`, which the guides retrain while a client sends requests."""
+"""The first tutorial's ensemble `iris`, which the guides retrain while a client sends requests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from support.manual.screen import TIMEOUT_SECONDS
 
 
 def retrain_iris(reader: Reader, *, swap_labels: bool = False) -> None:
-    """Train one member with fewer trees, and save the ensemble again. The README's Python block must have run."""
+    """Train one member with fewer trees, and save the ensemble again. The tutorial's Python block must have run."""
     labels = "2 - species" if swap_labels else "species"
     reader.run_cell(f"lgb = LGBMClassifier(n_estimators=60, verbose=-1).fit(flowers, {labels})")
     reader.run_cell("ensemblectl.save('iris', {'lgb': lgb, 'xgb': xgb}, data=flowers, verify=False)")

@@ -107,14 +107,6 @@ def test_suggested_extras_exist() -> None:
     assert extras <= PROJECT["optional-dependencies"].keys()
 
 
-def test_installation_in_the_readme_can_verify_a_table() -> None:
-    """`verify` reads the README's CSV file with pandas, which ONNX members do not need otherwise."""
-    readme = (ROOT / "README.md").read_text()
-    (extras,) = re.findall(r"pip install '\.\[([^]]+)\]'\n(?:ensemblectl .*\n)*?ensemblectl verify ", readme)
-
-    assert "pandas" in {requirement.name for requirement in list_requirements(extras.split(","))}
-
-
 def test_installations_in_the_readme_have_the_engines() -> None:
     for extras in re.findall(r"pip install '\.\[([^]]+)\]'", (ROOT / "README.md").read_text()):
         assert {"numba", "openvino"} <= {requirement.name for requirement in list_requirements(extras.split(","))}

@@ -29,23 +29,13 @@ def test_manifest_names_the_tensors_and_models_of_the_demo() -> None:
     assert {member["model"]["uri"] for member in shown["members"]} <= trained
 
 
-def test_example_is_that_of_the_first_tutorial() -> None:
-    """The tutorial's scenario runs this code for both pages."""
-    tutorial = (ROOT / "docs/start/first-ensemble.md").read_text()
-    (code,) = re.findall(r"```python\n(.+?)```", tutorial, re.DOTALL)
-    (request,) = re.findall(r"```console\n(curl .+?)```", tutorial, re.DOTALL)
+def test_example_is_that_of_the_guide() -> None:
+    """The guide's scenario runs these commands for both pages."""
+    guide = (ROOT / "docs/start/own-code.md").read_text().splitlines()
+    commands = re.findall(r"^(?:ensemblectl (?:save|up)|curl) .+", README, re.MULTILINE)
 
-    assert code in README
-    assert request in README
-
-
-def test_kubectl_output_has_the_columns_of_the_crd() -> None:
-    (file,) = ROOT.glob("crds/*inferenceensembles*")
-    (version,) = yaml.load(file.read_text(), yaml.CSafeLoader)["spec"]["versions"]
-    columns = [column["name"].upper() for column in version["additionalPrinterColumns"] if "priority" not in column]
-
-    (header,) = re.findall(r"^NAME .+", README, re.MULTILINE)
-    assert header.split() == ["NAME", *columns]
+    assert len(commands) == 3
+    assert set(commands) <= set(guide)
 
 
 def test_speed_figures_are_on_the_performance_page() -> None:
@@ -54,7 +44,7 @@ def test_speed_figures_are_on_the_performance_page() -> None:
     rows = re.findall(r"^\|[^|\n]+\|([^|\n]+\|[^|\n]+)\|$", results, re.MULTILINE)
 
     quoted = set(re.findall(rf"({NUMBER}) (?:times|ms|s)\b", " ".join(rows)))
-    assert len(quoted) >= 8
+    assert len(quoted) == 4
     assert quoted <= set(re.findall(NUMBER, page))
 
 

@@ -37,8 +37,7 @@ PORT = "8000"
 SERVED = {"patients.csv": "patients.onnx", "photos/": "photos.onnx"}
 """For pages that start no server: the data file, and the member of the ensemble that receives it."""
 
-FOLLOWED_ELSEWHERE = {KIND_TUTORIAL, *find_scenarios()} - {"README.md"}
-"""The README's scenarios follow only its path with `save`."""
+FOLLOWED_ELSEWHERE = {KIND_TUTORIAL, *find_scenarios()}
 
 MINE = [
     command
