@@ -215,12 +215,10 @@ ifeq ($(filter $(NAME),$(BENCHMARKS)),)
 	@test -z "$(NAME)" || { echo "NAME: got '$(NAME)', expected one of the above" >&2; exit 2; }
 endif
 
-bench-real: $(DEV_READY) ## Published image and text models and tree folds, compared with mosec and with no server (needs wrk)
+bench-real: $(DEV_READY) ## Published image and text models, compared with mosec and with no server (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.real $(ARGS)
-	$(BIN)/python -m benchmarks.workloads.trees $(ARGS)
 
-bench-score: $(DEV_READY) ## Batch inference, compared with a PyTorch DataLoader loop and with scripts around saved functions
-	$(BIN)/python -m benchmarks.workloads.score $(ARGS)
+bench-score: $(DEV_READY) ## Batch inference with saved functions, compared with scripts around them
 	$(BIN)/python -m benchmarks.workloads.score_functions $(ARGS)
 
 bench-interfaces: $(DEV_READY) ## Time of a saved function through JSON, CSV, V2, gRPC and the Python client
@@ -231,15 +229,6 @@ bench-tables: $(DEV_READY) ## CPU time of reading a CSV file, compared with pand
 
 bench-photos: $(DEV_READY) ## Throughput for 1080p JPEGs, and latency of small photos while a large one is tiled (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.photos $(ARGS)
-
-bench-yolo: $(DEV_READY) ## Three YOLO detectors, compared with Ultralytics and ensemble-boxes (needs wrk; installs Ultralytics)
-	$(BIN)/python -m benchmarks.workloads.yolo $(ARGS)
-
-bench-saved: $(DEV_READY) ## Ensembles from `save`, compared with the same functions and models behind mosec (needs wrk)
-	$(BIN)/python -m benchmarks.workloads.saved $(ARGS)
-
-bench-saved-optimized: $(DEV_READY) ## Three saved image classifiers after `optimize`, compared with mosec in FP32: IMAGES=FOLDER (ARGS=--prepare only optimizes and profiles them)
-	$(BIN)/python -m benchmarks.workloads.saved_optimized $(ARGS)
 
 bench-breadth: $(DEV_READY) ## Ordinary ensembles with default settings, compared with the same objects behind mosec (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.breadth $(ARGS)
@@ -269,20 +258,11 @@ bench-records: $(DEV_READY) ## JSON records for tree ensembles, compared with th
 bench-explanations: $(DEV_READY) ## Explanations of tree folds, compared with shap, and the latency of predictions beside them (needs wrk)
 	$(BIN)/python -m benchmarks.workloads.explanations $(ARGS)
 
-bench-trees: $(DEV_READY) ## LightGBM and XGBoost folds, compared with their libraries and ONNX Runtime behind mosec (needs wrk; ARGS=--onedal for oneDAL)
-	$(BIN)/python -m benchmarks.workloads.trees $(ARGS)
-
 bench-tree-kernel: $(DEV_READY) ## CPU time of the tree kernel for each instruction set
 	$(BIN)/python -m benchmarks.workloads.tree_kernel $(ARGS)
 
-bench-autogluon: $(DEV_READY) ## An imported AutoGluon predictor, compared with AutoGluon itself and mosec (needs wrk)
-	$(BIN)/python -m benchmarks.workloads.autogluon_serving $(ARGS)
-
 bench-autoscale: $(DEV_READY) ## The autoscaling policy compared with HPAs, in simulation (ENSEMBLES_TRACES=FOLDER adds traces)
 	$(BIN)/python -m benchmarks.cluster.autoscale $(ARGS)
-
-bench-gateways: $(DEV_READY) ## Throughput and latency with one gateway process and with several (needs wrk)
-	$(BIN)/python -m benchmarks.serving.gateways $(ARGS)
 
 bench-before: $(DEV_READY) ## Throughput and latency compared with another commit: BASE=HEAD~1 [ONLY=planned] (needs wrk)
 	$(BIN)/python -m benchmarks.serving.before $(ARGS)
@@ -290,10 +270,9 @@ bench-before: $(DEV_READY) ## Throughput and latency compared with another commi
 bench-waits: $(DEV_READY) ## Latency of small requests while large ones are served
 	$(BIN)/python -m benchmarks.serving.waits $(ARGS)
 
-bench-grpc: $(DEV_READY) ## gRPC against an empty grpcio handler, HTTP and Triton (needs wrk and h2load; fetches nvidia-pytriton)
+bench-grpc: $(DEV_READY) ## gRPC against an empty grpcio handler, and against HTTP (needs wrk and h2load)
 	$(BIN)/python -m benchmarks.serving.grpc_beside_empty $(ARGS)
 	$(BIN)/python -m benchmarks.serving.grpc_beside_http $(ARGS)
-	$(BIN)/python -m benchmarks.serving.grpc_beside_triton $(ARGS)
 
 soak: $(DEV_READY) ## Check for wrong responses and leaks in ten minutes of load with injected faults (ARGS="--seconds 60")
 	$(BIN)/python -m benchmarks.serving.soak $(ARGS)
@@ -304,26 +283,13 @@ bench-cascade: $(DEV_READY) ## Requests/s with and without a cascade (needs wrk)
 bench-folds: $(DEV_READY) ## Folds of one architecture, with and without model fusion (needs wrk)
 	$(BIN)/python -m benchmarks.serving.folds $(ARGS)
 
-bench-nnunet: $(DEV_READY) ## A served nnU-Net folder compared with nnUNetv2_predict, with the default network (ARGS=--prepare only exports and profiles it)
-	$(BIN)/python -m benchmarks.workloads.nnunet $(ARGS)
-
 bench-simulated: $(DEV_READY) ## Measured and predicted throughput on simulated GPUs
 	$(BIN)/python -m benchmarks.planner.simulated $(ARGS)
 
 bench-member-loop: $(DEV_READY) ## A saved function that calls twelve members in a loop on simulated GPUs, compared with a rule (needs wrk)
 	$(BIN)/python -m benchmarks.serving.member_loop $(ARGS)
 
-bench-more-devices: $(DEV_READY) ## Scans, photos and rows with and without simulated devices that are up to 1,000 times slower
-	$(BIN)/python -m benchmarks.planner.more_devices $(ARGS)
-
-bench-imagenet: $(DEV_READY) ## Twelve ImageNet classifiers on four simulated GPUs, with JPEG photos, compared with the plan
-	$(BIN)/python -m benchmarks.workloads.imagenet $(ARGS)
-
-bench-lost-node: $(DEV_READY) ## Downtime when the node of the only replica fails (needs root)
-	$(BIN)/python -m benchmarks.cluster.lost_node $(ARGS)
-
-bench-operator: $(DEV_READY) ## The operator's reconcile latency, and its resource usage with 1,000 ensembles on 1,000 nodes (builds a control plane once)
-	$(BIN)/python -m benchmarks.cluster.operator_response $(ARGS)
+bench-operator: $(DEV_READY) ## The operator's resource usage with 1,000 ensembles on 1,000 nodes (builds a control plane once)
 	$(BIN)/python -m benchmarks.cluster.operator_scale $(ARGS)
 
 bench-cluster: $(DEV_READY) ## Seconds from kubectl apply to the first prediction (root on Linux)

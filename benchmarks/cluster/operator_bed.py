@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import datetime
 from itertools import combinations
 from pathlib import Path
 
@@ -44,25 +42,3 @@ def members(i: int) -> dict[str, float]:
     """Two of the models, by weight: 190 pairs, each a distinct planning problem."""
     pairs = tuple(combinations(MODELS, 2))
     return dict.fromkeys(pairs[i % len(pairs)], 1.0)
-
-
-def moments(plane: ControlPlane, resource: str, code: int, since: int) -> dict[str, float]:
-    """Return each object's creation time in seconds by name, as the API server logged it.
-
-    Args:
-        plane: The control plane.
-        resource: Plural resource name.
-        code: The response status to count, e.g. 201.
-        since: Position in the audit log to start from.
-    """
-    found: dict[str, float] = {}
-    with (plane.folder / "audit.log").open("rb") as log:
-        log.seek(since)
-        for line in log:
-            event = json.loads(line)
-            target = event.get("objectRef", {})
-            answered = event.get("responseStatus", {}).get("code") == code and event["verb"] in ("create", "patch")
-            if answered and target.get("resource") == resource and "subresource" not in target:
-                moment = datetime.fromisoformat(event["stageTimestamp"]).timestamp()
-                found.setdefault(target.get("name", ""), moment)
-    return found

@@ -98,10 +98,9 @@ def build_distilbert(folder: Path) -> RealEnsemble:
 
 
 def build_yolo(folder: Path) -> RealEnsemble:
-    command = [yolo.provide_python(), "-P", yolo.SCRIPT.with_name("time_ultralytics.py"), "export"]
+    command = [yolo.provide_python(), "-P", yolo.SCRIPT.with_name("export_detector.py")]
     variables = os.environ | yolo.build_offline_variables(folder)
     subprocess.run(command, cwd=folder, env=variables, stdin=subprocess.DEVNULL, capture_output=True, check=True)
-    (folder / "fold0.onnx").rename(folder / "yolo11n.onnx")
     return RealEnsemble(
         _write_manifest(folder, "yolo11n.onnx"), np.array([(folder / "photo.jpg").read_bytes()], object)
     )

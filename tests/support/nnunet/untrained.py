@@ -13,9 +13,6 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-DEFAULT_FEATURES = (32, 64, 128, 256, 320, 320)
-"""The network that nnU-Net's default planner chooses for patches of 128 x 128 x 128."""
-
 
 @dataclass(frozen=True)
 class Untrained:

@@ -19,7 +19,7 @@ def list_benchmarks() -> list[str]:
 
 def test_each_name_runs_existing_scripts_under_both_spellings() -> None:
     names = list_benchmarks()
-    assert len(names) > 25
+    assert len(names) > 20
     for name in names:
         commands = run_make("--dry-run", "bench", f"NAME={name}").stdout
         assert commands == run_make("--dry-run", f"bench-{name}").stdout
