@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from enum import Enum
 
 from ensemble_runtime.config.runtime_config import LONG_BATCH_SECONDS
 
 PROVISIONAL_VARIABLE = "ENSEMBLES_PROVISIONAL"
-"""Set for a server that may start on its reference models, and autotune them while it serves."""
-TUNE_ON_DEMAND = "on-demand"
-"""The value of that variable for a server that autotunes only once its members have been busy for some seconds."""
+"""Passes a `Tuning` to the interpreter of a server. Only its supervisor reads it."""
 
 _MIN_FLAT_SECONDS = 0.02
 """Shorter batches still gain from a larger size, which spreads the cost of queues and wake-ups."""
@@ -19,6 +18,15 @@ _FLAT_SPAN, _FLAT_SPREAD = 4, 1.1
 
 With a fixed cost per batch and a constant cost per row, no larger batch then gains more than 4%.
 """
+
+
+class Tuning(Enum):
+    """The time at which a runtime autotunes its members on CPUs. Until then, their reference models serve."""
+
+    BEFORE_SERVING = None
+    WHILE_SERVING = "1"
+    ON_DEMAND = "on-demand"
+    """Only after the members have computed for some seconds."""
 
 
 def find_largest_useful_size(seconds: Mapping[int, float]) -> float:

@@ -15,6 +15,7 @@ from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.manifests.row_queue import estimate_tensor_bytes
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, Listen
+from ensemble_runtime.config.batch_sizes import Tuning
 from ensemble_runtime.config.sizes import has_large_rows, queue_rows
 from ensemble_runtime.config.transforms.functions import PROJECT_ROLE
 from ensemble_runtime.errors import DataError, EnsembleError
@@ -22,7 +23,7 @@ from ensemblectl.clients.host.client import RuntimeCommandError
 from ensemblectl.data.sample import SampleFile
 from ensemblectl.running.local.measured_plans import load_measured_plan
 from ensemblectl.running.local.planning import PlanningInput, find_best_plans, prepare_planning
-from ensemblectl.running.local.serving import Tuning, local_runtime_config
+from ensemblectl.running.local.serving import local_runtime_config
 from ensemblectl.running.local.unprofiled_plans import may_run_in_place
 
 _SHORT_JOB_SECONDS = 30.0

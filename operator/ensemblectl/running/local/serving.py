@@ -8,7 +8,6 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from enum import Enum
 from functools import cache
 from pathlib import Path
 from typing import Any, Self
@@ -19,7 +18,7 @@ from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner import Plan
 from ensemble_runtime.commands.table import SERVE
 from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, Serving, core_count
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, Tuning
 from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
 from ensemble_runtime.config.sizes import shared_memory_bound
 from ensemble_runtime.config.transforms.spec import find_app_options, is_stateful
@@ -41,15 +40,6 @@ _GRACE_SECONDS = EXIT_SECONDS + 5
 
 _MAX_SHARED_MEMORY_BYTES = 2**30
 """Limit on the total shared memory when the number of gateways is chosen automatically."""
-
-
-class Tuning(Enum):
-    """The time at which a runtime autotunes its members on CPUs. Until then, their reference models serve."""
-
-    BEFORE_SERVING = None
-    WHILE_SERVING = "1"
-    ON_DEMAND = TUNE_ON_DEMAND
-    """Only after the members have computed for some seconds."""
 
 
 class RuntimeProcess:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Listen, RuntimeConfig
+from ensemble_runtime.config.batch_sizes import Tuning
 from ensemble_runtime.config.call_outcomes import Calls, find_main_reason, measure_accelerated_share
 from ensemblectl.errors import ServerRefusedError, ServerUnreachableError
 from ensemblectl.running.local.measured_plans import load_measured_plan
@@ -28,7 +29,6 @@ from ensemblectl.running.local.runtime_log import LogForwarder, filter_startup_l
 from ensemblectl.running.local.serving import (
     RuntimeProcess,
     Terminated,
-    Tuning,
     local_runtime_config,
     raise_on_sigterm,
     require_free_port,

@@ -21,6 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
+from ensemble_runtime.config.batch_sizes import Tuning
 from ensemble_runtime.config.fusion import computed_cells, group_leaders, partial_sum_leaders
 from ensemble_runtime.config.sharding import expand_config, shard_summed_members
 from ensemble_runtime.config.sizes import (
@@ -165,8 +166,9 @@ class Arena:
     scalars; what is computed on in bulk is a numpy array.
     """
 
-    def __init__(self, config: RuntimeConfig, fd: int) -> None:
+    def __init__(self, config: RuntimeConfig, fd: int, tuning: Tuning = Tuning.BEFORE_SERVING) -> None:
         self.config = config
+        self.tuning = tuning
         self.geometry = geo = Geometry.of(config)
         self.fd = fd
         allocator = BumpAllocator(_map_file(fd))
@@ -297,7 +299,7 @@ class Arena:
         return view
 
     @staticmethod
-    def create(config: RuntimeConfig) -> Arena:
+    def create(config: RuntimeConfig, tuning: Tuning = Tuning.BEFORE_SERVING) -> Arena:
         """Create the arena and reserve every page, so that no write can fail later.
 
         Raises:
@@ -312,7 +314,7 @@ class Arena:
             _check_capacity(size, fd)
             os.ftruncate(fd, size)
             os.posix_fallocate(fd, 0, size)
-            return Arena(config, fd)
+            return Arena(config, fd, tuning)
         except (OSError, SharedMemoryError) as error:
             if fd is not None:
                 os.close(fd)

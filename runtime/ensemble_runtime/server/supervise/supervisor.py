@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 
 from ensemble_runtime.config import DeviceKind, Member, ModelSource, RuntimeConfig
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, Tuning
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.transforms.functions import REPLICA_VARIABLE
@@ -156,7 +156,8 @@ def run(
     """
     os.environ[REPLICA_VARIABLE] = secrets.token_hex(8)
     config = fit_default_queue(config)
-    changes_in_place = updates is not None or PROVISIONAL_VARIABLE in os.environ
+    tuning = Tuning(os.environ.get(PROVISIONAL_VARIABLE))
+    changes_in_place = updates is not None or tuning is not Tuning.BEFORE_SERVING
     updater = Updater(UpdateFile(updates, config), cache) if changes_in_place else None
     config = expand_config(config if updater is None else updater.config)
     check_rules(config)
@@ -167,7 +168,7 @@ def run(
             read_authorization(peer.token_file)  # fail at startup, rather than on first use
     listeners = Listeners.of(config)
     models = fetch_models(config, cache)  # kept until the end: a restarted process loads its model again
-    arena = Arena.create(config)
+    arena = Arena.create(config, tuning)
     retain_freed_memory()
     supervisor = Supervisor(arena, models, listeners, gateway, updater, prepare_gateway)
     try:

@@ -26,7 +26,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from ensemble_runtime.config import Cell, DeviceKind, RuntimeConfig
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
+from ensemble_runtime.config.batch_sizes import Tuning
 from ensemble_runtime.config.fusion import expand_fused_groups
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.updates import (
@@ -264,7 +264,7 @@ class Updater:
         return _Attempt(None, self.config, InPlaceChange(loads=members, loads_transforms=bool(self.config.in_place)))
 
     def _is_tuning_due(self) -> bool:
-        if os.environ.get(PROVISIONAL_VARIABLE) != TUNE_ON_DEMAND:
+        if self._arena.tuning is not Tuning.ON_DEMAND:
             return time.monotonic() >= self._tuning_due
         busy_seconds = int(self._arena.counters[:, BUSY_NANOSECONDS].sum()) / 1e9
         if self.config.in_place:

@@ -6,13 +6,12 @@ It sleeps only when all its queues are empty, so requests are batched dynamicall
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
 
 from ensemble_runtime.checks.samples import read_samples
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
+from ensemble_runtime.config.batch_sizes import Tuning
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.sizes import input_mirror_bytes
 from ensemble_runtime.config.updates import list_postponable_members
@@ -365,14 +364,14 @@ def _run_workers(
 
 def _allow_postponing(arena: Arena, version: LiveVersion, cell: int) -> None:
     """Let a cell of the first version start on its reference models. The supervisor then has it load them again."""
-    if PROVISIONAL_VARIABLE not in os.environ or find_origin(arena, version, cell) != 0:
+    if arena.tuning is Tuning.BEFORE_SERVING or find_origin(arena, version, cell) != 0:
         return
     postponable = list_postponable_members(arena.config)
     for each in arena.geometry.computed[cell]:
         cache = arena.tuning_caches[each]
         is_announced = bool(arena.starting[0]) or cache.is_postponed()  # the supervisor reads the marks only once
         cache.may_postpone = is_announced and arena.config.cells[each].member in postponable
-        cache.postpones_all = os.environ[PROVISIONAL_VARIABLE] == TUNE_ON_DEMAND
+        cache.postpones_all = arena.tuning is Tuning.ON_DEMAND
 
 
 def _serve_sequentially(arena: Arena, process: int, doorbell: Doorbell, workers: list[Worker], *, spins: bool) -> None:

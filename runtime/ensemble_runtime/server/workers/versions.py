@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 
 from ensemble_runtime.config import Engines, Member
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
+from ensemble_runtime.config.batch_sizes import Tuning
 from ensemble_runtime.config.updates import RestartRequiredError
 from ensemble_runtime.config.verification import VerificationState
 from ensemble_runtime.data.storage.cache import FetchedModel
@@ -203,7 +203,7 @@ class VersionLoader:
         Slower rows leave a loaded cell no idle time, so its engines would come minutes later.
         """
         is_update = version.id != self._arena.versions.read().current.id
-        if is_update or os.environ.get(PROVISIONAL_VARIABLE) == TUNE_ON_DEMAND:
+        if is_update or self._arena.tuning is Tuning.ON_DEMAND:
             return False
         for cell in cells:
             cache = self._arena.tuning_caches[cell]

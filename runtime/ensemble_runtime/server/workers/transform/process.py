@@ -80,7 +80,7 @@ def _load_checked_program(version: LiveVersion, arena: Arena, worker: int) -> Lo
     """Load a version in this worker, and run its stored check if that is this worker's task."""
 
     def load() -> LoadedProgram:
-        program = load_transforms(version, prepare_process(arena, worker))
+        program = load_transforms(version, prepare_process(arena, worker), arena.tuning)
         options = find_functions_options(version.config)
         if options is not None and options.varying_results:  # after `seed(0)`, all workers would draw the same IDs
             random.seed()
@@ -116,7 +116,7 @@ def load_shared_program(arena: Arena, doorbells: Doorbells, worker_set: int) -> 
     threads = prepare_process(arena, first_worker)
     watch = ForkWatch()
     with _publishing_errors(arena, first_worker):
-        program = load_transforms(version, threads)
+        program = load_transforms(version, threads, arena.tuning)
         obstacle = watch.find_obstacle()
         shares_members = can_share_members(program)
         if obstacle is None and shares_members:

@@ -11,7 +11,7 @@ import uvloop
 
 from ensemble_runtime.checks.samples import read_samples
 from ensemble_runtime.config import Member, ModelFormat
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
+from ensemble_runtime.config.batch_sizes import Tuning
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.spec import find_functions_options, runs_records
@@ -53,11 +53,8 @@ class LoadedProgram:
     is_verified: bool = False
     """Whether the stored check has compared any record."""
     direct_calls: DirectCalls = field(default_factory=DirectCalls)
-
-    @property
-    def is_provisional(self) -> bool:
-        """Whether it is the start of a server that does its slow work later."""
-        return PROVISIONAL_VARIABLE in os.environ and self.version.number == 0
+    is_provisional: bool = False
+    """Whether it is the start of a server that does its slow work later."""
 
 
 def prepare_process(arena: Arena, worker: int) -> int:
@@ -80,7 +77,7 @@ def prepare_process(arena: Arena, worker: int) -> int:
     return max(1, int(cores // arena.transforms.count))
 
 
-def load_transforms(version: LiveVersion, threads: int) -> LoadedProgram:
+def load_transforms(version: LiveVersion, threads: int, tuning: Tuning) -> LoadedProgram:
     """Return a version without its members.
 
     Raises:
@@ -88,13 +85,14 @@ def load_transforms(version: LiveVersion, threads: int) -> LoadedProgram:
     """
     device = "cuda" if version.config.has_gpu_workers else "cpu"
     load = partial(load_chain, version.config, version.models, threads=threads, device=device)
+    is_provisional = tuning is not Tuning.BEFORE_SERVING and version.number == 0
     if find_functions_options(version.config) is None:
-        return LoadedProgram(version, load(), None)
+        return LoadedProgram(version, load(), None, is_provisional=is_provisional)
     lifetime = Lifetime()
     with release_root_logger():
         chain = load()
     lifetime.find_files()
-    return LoadedProgram(version, chain, lifetime)
+    return LoadedProgram(version, chain, lifetime, is_provisional=is_provisional)
 
 
 def add_members(program: LoadedProgram, arena: Arena, doorbells: Doorbells) -> LoadedProgram:
@@ -116,7 +114,7 @@ def add_members(program: LoadedProgram, arena: Arena, doorbells: Doorbells) -> L
     cells = {member.name: config.cells_of(member.name)[0] for member in config.members}
     for cell in cells.values():
         view.tuning_caches[cell].may_postpone = program.is_provisional
-        view.tuning_caches[cell].postpones_all = os.environ.get(PROVISIONAL_VARIABLE) == TUNE_ON_DEMAND
+        view.tuning_caches[cell].postpones_all = arena.tuning is Tuning.ON_DEMAND
 
     _check_rule(version)
     names = _select_members(program)

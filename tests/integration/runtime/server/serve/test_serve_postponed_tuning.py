@@ -17,7 +17,7 @@ import onnx
 import pytest
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, TUNE_ON_DEMAND
+from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, Tuning
 from ensemble_runtime.config.shared_decisions import DECISIONS_VARIABLE
 from ensemble_runtime.data.storage.artifacts import FOLDER_VARIABLE
 from support import faulty_engines
@@ -131,7 +131,7 @@ def test_engines_switch_without_a_failed_request_and_a_restart_tunes_nothing(ser
 
 def test_tuning_on_demand_begins_only_when_the_members_have_been_busy(serve, config, fault, monkeypatch):
     fault.unlink()
-    monkeypatch.setenv(PROVISIONAL_VARIABLE, TUNE_ON_DEMAND)
+    monkeypatch.setenv(PROVISIONAL_VARIABLE, Tuning.ON_DEMAND.value)
     server = serve(config)
     rows = np.ones((256, 512), np.float32)
 

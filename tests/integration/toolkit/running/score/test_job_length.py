@@ -8,10 +8,10 @@ import pytest
 from sklearn.linear_model import Ridge
 from typer.testing import CliRunner
 
+from ensemble_runtime.config.batch_sizes import Tuning
 from ensemblectl.cli.main import app
 from ensemblectl.running.local.offline_plans import plan_known_job, plan_open_job
 from ensemblectl.running.local.private_server import read_offline_manifest
-from ensemblectl.running.local.serving import Tuning
 
 ROWS = np.random.default_rng(0).normal(size=(20, 2))
 MANIFEST = """
