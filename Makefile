@@ -267,6 +267,9 @@ bench-autoscale: $(DEV_READY) ## The autoscaling policy compared with HPAs, in s
 bench-before: $(DEV_READY) ## Throughput and latency compared with another commit: BASE=HEAD~1 [ONLY=planned] (needs wrk)
 	$(BIN)/python -m benchmarks.serving.before $(ARGS)
 
+bench-gateway-paths: $(DEV_READY) ## The gateway with and without gRPC bursts and JSON parsing in pieces (needs h2load)
+	$(BIN)/python -m benchmarks.serving.gateway_paths $(ARGS)
+
 bench-waits: $(DEV_READY) ## Latency of small requests while large ones are served
 	$(BIN)/python -m benchmarks.serving.waits $(ARGS)
 

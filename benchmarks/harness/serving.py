@@ -23,19 +23,22 @@ PATIENCE = 120.0
 
 
 @contextlib.contextmanager
-def runtime(config: RuntimeConfig, tree: Path | None = None) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
+def runtime(
+    config: RuntimeConfig, tree: Path | None = None, *, module: str = "ensemble_runtime"
+) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
     """Serve a configuration on a free port; yield the base URL and the parent process once it is ready.
 
     Args:
         config: The configuration to serve.
         tree: Another checkout whose runtime is used.
+        module: The module that runs the runtime's command line.
     """
     config = config.model_copy(update={"listen": Listen(port=free_port())})
     with tempfile.TemporaryDirectory() as folder:
         document = Path(folder) / "config.json"
         # An older runtime rejects unknown fields.
         document.write_text(config.model_dump_json(by_alias=True, exclude_defaults=tree is not None))
-        arguments = ["-m", "ensemble_runtime", "--log-level", "WARNING", "serve", str(document), "--cache", folder]
+        arguments = ["-m", module, "--log-level", "WARNING", "serve", str(document), "--cache", folder]
         path = {} if tree is None else {"PYTHONPATH": f"{tree}/runtime"}
         with _server(arguments, config.listen.port, "/v2/health/ready", path) as server:
             yield server

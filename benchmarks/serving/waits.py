@@ -54,16 +54,16 @@ Kinds: TypeAlias = tuple[Target, Mapping[str, LargeRequest | None]]
 def waits(effort: Effort) -> Report:
     """Measure the maximum latency of a one-row request during each kind of large request."""
     table = []
-    scores = _tensor("y", "FP32", [CLASSES])
+    scores = declare_tensor("y", "FP32", [CLASSES])
     cases: list[tuple[dict[str, Any], dict[str, Any], Callable[[str, str, int], Kinds]]] = [
-        ({"inputs": [_tensor("x", "FP32", [PIXELS])]}, scores, _large_inputs),
-        ({"inputs": [_tensor("x", "FP32", [1])]}, _tensor("y", "FP32", [PIXELS]), _large_outputs),
-        ({"inputs": [_tensor("x", "BYTES", [TEXTS]) | {"maxBytes": 64}]}, scores, _large_texts),
-        ({"inputs": _declare_table()}, scores, partial(_large_tables, "")),
-        (_declare_transformed_table(), scores, partial(_large_tables, ", with a transform")),
+        ({"inputs": [declare_tensor("x", "FP32", [PIXELS])]}, scores, _large_inputs),
+        ({"inputs": [declare_tensor("x", "FP32", [1])]}, declare_tensor("y", "FP32", [PIXELS]), _large_outputs),
+        ({"inputs": [declare_tensor("x", "BYTES", [TEXTS]) | {"maxBytes": 64}]}, scores, _large_texts),
+        ({"inputs": declare_table()}, scores, partial(build_table_requests, "")),
+        (_declare_transformed_table(), scores, partial(build_table_requests, ", with a transform")),
     ]
     for fields, outputs, kinds in cases:
-        config = _config(free_port(), fields, outputs)
+        config = build_config(free_port(), fields, outputs)
         rows = min(MOST_ROWS, queue_rows(config))
         with runtime(config) as (base, _), ProcessPoolExecutor(2, get_context("spawn")) as pool:
             small, long = kinds(base, f"127.0.0.1:{config.serving.grpc_port}", rows)
@@ -90,11 +90,13 @@ def _measure(kind: str, long: LargeRequest | None, small: Target, pool: Executor
     return row
 
 
-def _tensor(name: str, datatype: str, shape: list[int]) -> dict[str, Any]:
+def declare_tensor(name: str, datatype: str, shape: list[int]) -> dict[str, Any]:
+    """Return a tensor as a configuration or a V2 request declares it."""
     return {"name": name, "datatype": datatype, "shape": shape}
 
 
-def _config(grpc_port: int, fields: dict[str, Any], outputs: dict[str, Any]) -> RuntimeConfig:
+def build_config(grpc_port: int, fields: dict[str, Any], outputs: dict[str, Any]) -> RuntimeConfig:
+    """Return an ensemble with one member that takes no time."""
     device = {"name": "quick", "kind": "Simulated", "type": "quick", "memoryBytes": 1, "seconds": {"quick": {"1": 0}}}
     return RuntimeConfig.model_validate(
         {
@@ -139,20 +141,20 @@ def _large_texts(base: str, grpc: str, rows: int) -> Kinds:
 
     def binary(count: int) -> Target:
         body = encode_texts([b"short"] * count * TEXTS)
-        tensor = _tensor("x", "BYTES", [count, TEXTS]) | {"parameters": {"binary_data_size": len(body)}}
+        tensor = declare_tensor("x", "BYTES", [count, TEXTS]) | {"parameters": {"binary_data_size": len(body)}}
         head = json.dumps({"inputs": [tensor]}).encode()
         return Target(url, {"Inference-Header-Content-Length": str(len(head))}, head + body)
 
     return binary(1), {f"{TEXTS} texts a row": LargeRequest(binary(rows))}
 
 
-def _declare_table() -> list[dict[str, Any]]:
+def declare_table() -> list[dict[str, Any]]:
     """Return the inputs that `init` writes for a table of numbers and categories."""
     numbers = {"columns": NUMBER_COLUMNS, "columnTypes": ["Float"] * len(NUMBER_COLUMNS)}
     categories = {"columns": CATEGORY_COLUMNS, "columnTypes": ["Category"] * len(CATEGORY_COLUMNS), "maxBytes": 256}
     return [
-        _tensor("numbers", "FP64", [len(NUMBER_COLUMNS)]) | numbers,
-        _tensor("categories", "BYTES", [len(CATEGORY_COLUMNS)]) | categories,
+        declare_tensor("numbers", "FP64", [len(NUMBER_COLUMNS)]) | numbers,
+        declare_tensor("categories", "BYTES", [len(CATEGORY_COLUMNS)]) | categories,
     ]
 
 
@@ -161,13 +163,14 @@ def _declare_transformed_table() -> dict[str, Any]:
         "type": "Python",
         "allowCode": True,
         "files": {"code": {"uri": Path(__file__).with_name("table_transform.py").resolve().as_uri()}},
-        "options": {"className": "Features", "batched": True, "inputs": _declare_table()},
+        "options": {"className": "Features", "batched": True, "inputs": declare_table()},
     }
-    features = _tensor("features", "FP64", [len(NUMBER_COLUMNS) + len(CATEGORY_COLUMNS)])
+    features = declare_tensor("features", "FP64", [len(NUMBER_COLUMNS) + len(CATEGORY_COLUMNS)])
     return {"inputs": [features], "transforms": [transform]}
 
 
-def _large_tables(suffix: str, base: str, grpc: str, rows: int) -> Kinds:
+def build_table_requests(suffix: str, base: str, grpc: str, rows: int) -> Kinds:
+    """Return a request with one record, and those with a whole table."""
     random = np.random.default_rng(0)
     numbers = random.normal(size=(RECORDS, len(NUMBER_COLUMNS))).round(3).astype(object)
     categories = random.choice([f"kind {index}" for index in range(30)], (RECORDS, len(CATEGORY_COLUMNS)))
@@ -179,7 +182,7 @@ def _large_tables(suffix: str, base: str, grpc: str, rows: int) -> Kinds:
     names = NUMBER_COLUMNS + CATEGORY_COLUMNS
     records = [dict(zip(names, row, strict=True)) for row in table.tolist()]
     tensors = [
-        _tensor(name, "FP64" if name in NUMBER_COLUMNS else "BYTES", [RECORDS]) | {"data": column}
+        declare_tensor(name, "FP64" if name in NUMBER_COLUMNS else "BYTES", [RECORDS]) | {"data": column}
         for name, column in zip(names, table.T.tolist(), strict=True)
     ]
 
@@ -194,13 +197,15 @@ def _large_tables(suffix: str, base: str, grpc: str, rows: int) -> Kinds:
 
 
 def _json(rows: NDArray[Any]) -> bytes:
-    return json.dumps({"inputs": [_tensor("x", "FP32", [*rows.shape]) | {"data": rows.ravel().tolist()}]}).encode()
+    return json.dumps(
+        {"inputs": [declare_tensor("x", "FP32", [*rows.shape]) | {"data": rows.ravel().tolist()}]}
+    ).encode()
 
 
 def _send(long: LargeRequest, seconds: float) -> int:
     """Send large requests for `seconds`, and return their number."""
     if long.status:
-        return len(_repeated(long.target, long.status, seconds))
+        return len(repeat_request(long.target, long.status, seconds))
     rows = np.frombuffer(long.target.body, np.float32).reshape(-1, PIXELS)
     tensor = tritonclient.grpc.InferInput("x", list(rows.shape), "FP32")
     tensor.set_data_from_numpy(rows)
@@ -209,10 +214,11 @@ def _send(long: LargeRequest, seconds: float) -> int:
 
 
 def _send_small(target: Target, seconds: float) -> list[float]:
-    return _repeated(target, 200, seconds)
+    return repeat_request(target, 200, seconds)
 
 
-def _repeated(target: Target, status: int, seconds: float) -> list[float]:
+def repeat_request(target: Target, status: int, seconds: float) -> list[float]:
+    """Send a request for `seconds`, and return each duration in milliseconds."""
     url = urlsplit(target.url)
     connection = http.client.HTTPConnection(url.netloc, timeout=60)
 
