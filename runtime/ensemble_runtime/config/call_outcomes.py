@@ -8,6 +8,9 @@ from enum import IntEnum
 Calls = Mapping[str, int]
 """The calls of one member, by the `label` of their outcome."""
 
+CONVERSION = "conversion"
+"""The engine that is reported as demoted, if the calls of a member have returned to the model's own method."""
+
 
 class CallOutcome(IntEnum):
     """The index of a counter. All but the first two are reasons for the model's own method."""

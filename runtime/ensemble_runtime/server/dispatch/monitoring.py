@@ -10,7 +10,7 @@ import numpy as np
 
 from ensemble_runtime.checks.subsets import MAX_VALUES, spread_positions
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
-from ensemble_runtime.config.call_outcomes import NOT_OFFERED, UNFIT, CallOutcome
+from ensemble_runtime.config.call_outcomes import CONVERSION, NOT_OFFERED, UNFIT, CallOutcome
 from ensemble_runtime.config.outputs import compared_output
 from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.models.combine.disagreement import predicted_classes
@@ -29,7 +29,6 @@ from ensemble_runtime.server.shm.codes import ARRIVED, FAILED, PROPAGATES_TRACE,
 from ensemble_runtime.server.shm.request_table import CELL_SHIFT, ROWS_MASK, TAKEN
 from ensemble_runtime.server.shm.transform_table import (
     CALL_COUNTERS,
-    CONVERSION,
     MEMBER_COUNTERS,
     format_transform_role,
 )

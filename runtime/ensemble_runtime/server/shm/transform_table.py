@@ -14,8 +14,6 @@ from ensemble_runtime.models.engines.tuning_cache import CACHE_BYTES, TuningCach
 from ensemble_runtime.server.shm.rings import BumpAllocator, SharedText
 
 WORKER_SETS = 2
-CONVERSION = "conversion"
-"""The engine that is reported as demoted, if the calls of a member have returned to the model's own method."""
 MEMBER_COUNTERS = 4
 """Batches, rows, nanoseconds and errors, as for a cell."""
 CALL_COUNTERS = len(CallOutcome)

@@ -7,9 +7,9 @@ import pytest
 
 import ensemblectl
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.programs.calls.padder import Padder
 from ensemble_runtime.programs.functions.pickled.member import predict_rows
 from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
-from ensemble_runtime.server.workers.transform.padder import Padder
 from ensemblectl.util.manifests.files import read_manifest
 
 RECORDS = [{"text": "a" * length} for length in (3, 7, 20)]

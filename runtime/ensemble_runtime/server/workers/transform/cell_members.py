@@ -9,6 +9,8 @@ import numpy as np
 
 from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.transforms.base import ItemSpec
+from ensemble_runtime.programs.calls.guarded_members import GuardedMembers, MemberGuards
+from ensemble_runtime.programs.calls.padder import Padder
 from ensemble_runtime.programs.transforms.base import Tensors, TransformError
 from ensemble_runtime.programs.transforms.chain import count_rows
 from ensemble_runtime.programs.transforms.worker_interface import CallSample, MemberCall, Place
@@ -23,8 +25,6 @@ from ensemble_runtime.server.shm.transform_channel import (
     Offer,
     Shapes,
 )
-from ensemble_runtime.server.workers.transform.guarded_members import GuardedMembers, MemberGuards
-from ensemble_runtime.server.workers.transform.padder import Padder
 from ensemble_runtime.server.workers.transform.session import WorkerSession
 
 _SAMPLE_INTERVAL = 200
@@ -55,6 +55,7 @@ class CellMembers(GuardedMembers):
     ) -> None:
         """`specs` are the inputs of a row. Some calls of the `sampled` members also run on their own methods."""
         super().__init__(guards, session)
+        self._session = session
         self._commands = commands
         self._specs = specs
         self._padder = padder

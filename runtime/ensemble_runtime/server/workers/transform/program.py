@@ -10,7 +10,7 @@ from functools import partial
 import uvloop
 
 from ensemble_runtime.checks.samples import read_samples
-from ensemble_runtime.config import Member, ModelFormat
+from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.config.batch_sizes import Tuning
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.rules import rule_traits
@@ -21,6 +21,9 @@ from ensemble_runtime.models.backends.base import Model
 from ensemble_runtime.models.devices.binding import hide_gpus, thread_count
 from ensemble_runtime.models.devices.resources import core_quota, trim_heap
 from ensemble_runtime.models.devices.threads import limit_program_threads, limit_threads
+from ensemble_runtime.programs.calls.direct_calls import DirectCalls
+from ensemble_runtime.programs.calls.local_members import disables_engines, has_engines
+from ensemble_runtime.programs.calls.local_rule import LocalRule
 from ensemble_runtime.programs.functions.apps.interfaces import AsgiApp
 from ensemble_runtime.programs.functions.lifetime import Lifetime
 from ensemble_runtime.programs.functions.predict.transform import PredictFunction
@@ -34,9 +37,7 @@ from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.doorbells import Doorbells
 from ensemble_runtime.server.shm.versions import LiveVersion
 from ensemble_runtime.server.workers.prediction_process import create_instance
-from ensemble_runtime.server.workers.transform.direct_calls import DirectCalls
 from ensemble_runtime.server.workers.transform.gpu import bind_worker
-from ensemble_runtime.server.workers.transform.local_rule import LocalRule
 from ensemble_runtime.util.logs import release_root_logger
 
 
@@ -151,7 +152,7 @@ def _accelerate_direct_calls(program: LoadedProgram) -> bool:
     """Route the estimators of `predict` that have no member. Return whether a provisional start has left trees out."""
     function = find_predict_function(program.chain)
     config = program.version.config
-    if not isinstance(function, PredictFunction) or all(map(_disables_engines, config.members)):
+    if not isinstance(function, PredictFunction) or all(map(disables_engines, config.members)):
         return False
     postpones = program.is_provisional and bool(config.in_place)
     calls = program.direct_calls
@@ -190,12 +191,3 @@ def _select_members(program: LoadedProgram) -> list[str]:
         if may_be_faster or member.name in replaced:
             names.append(member.name)
     return names
-
-
-def has_engines(member: Member) -> bool:
-    """Return whether a member may be faster in place than its model's own method."""
-    return member.model.format != ModelFormat.PYTHON and not _disables_engines(member)
-
-
-def _disables_engines(member: Member) -> bool:
-    return member.engines is not None and "*" in (member.engines.disable or ())

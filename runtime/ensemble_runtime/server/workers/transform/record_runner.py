@@ -25,6 +25,9 @@ from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.data.tables.sent_records import pack_record, unpack_record
 from ensemble_runtime.data.tables.sent_requests import RequestReader
 from ensemble_runtime.errors import DataError
+from ensemble_runtime.programs.calls.guarded_members import GuardedMembers, MemberGuards
+from ensemble_runtime.programs.calls.local_members import LocalMembers
+from ensemble_runtime.programs.calls.padder import Padder
 from ensemble_runtime.programs.functions.inputs.record_arguments import Items, RecordArguments
 from ensemble_runtime.programs.functions.inputs.tables import get_table_key
 from ensemble_runtime.programs.functions.layout import TokenPadding
@@ -51,9 +54,6 @@ from ensemble_runtime.server.shm.transform_channel import (
 from ensemble_runtime.server.shm.transform_table import TransformTable
 from ensemble_runtime.server.workers.transform.cell_members import CallFailedError, CellMembers, TaskDropped
 from ensemble_runtime.server.workers.transform.gpu import check_context
-from ensemble_runtime.server.workers.transform.guarded_members import GuardedMembers, MemberGuards
-from ensemble_runtime.server.workers.transform.local_members import LocalMembers
-from ensemble_runtime.server.workers.transform.padder import Padder
 from ensemble_runtime.server.workers.transform.program import LoadedProgram
 from ensemble_runtime.server.workers.transform.session import WorkerSession
 
@@ -129,11 +129,12 @@ class RecordRunner:
         config = program.version.config
         table = self._table
         transform = self._transform
-        guards = MemberGuards(config, transform.layout, program.version.models.get(SAMPLES_KEY), table, self._worker)
+        worker_set = table.find_set(self._worker)
+        samples = program.version.models.get(SAMPLES_KEY)
+        guards = MemberGuards(config, transform.layout, samples, table.switched_off[worker_set])
         if config.in_place:
             return LocalMembers(guards, self._session, config, program.models)
         sampled = _list_sampled_members(config, transform)
-        worker_set = table.find_set(self._worker)
         padder = Padder(_list_paddings(transform), config, table.has_stopped_padding[worker_set : worker_set + 1])
         specs = transform.context.parts.inputs
         has_own_methods = transform.options.predict

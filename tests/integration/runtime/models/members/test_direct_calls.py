@@ -29,10 +29,10 @@ from xgboost import XGBClassifier
 from ensemble_runtime.models.backends.trees.composites import list_outermost_estimators
 from ensemble_runtime.models.engines.pipelines.direct import DirectMethod, compile_methods
 from ensemble_runtime.models.engines.trees.compiled import CompiledForest
+from ensemble_runtime.programs.calls import direct_calls
+from ensemble_runtime.programs.calls.direct_calls import DirectCalls, GuardedCall
 from ensemble_runtime.programs.functions.predict.routes import FrameCache, FrameSnapshot
 from ensemble_runtime.programs.functions.predict.state import ModelState
-from ensemble_runtime.server.workers.transform import direct_calls
-from ensemble_runtime.server.workers.transform.direct_calls import DirectCalls, GuardedCall
 
 NAMES = ["a", "b", "c", "d"]
 VALUES = np.random.default_rng(0).normal(size=(120, 4)).round(1)

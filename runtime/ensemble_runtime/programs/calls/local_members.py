@@ -10,22 +10,20 @@ from functools import lru_cache, partial
 
 import numpy as np
 
-from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config import Member, ModelFormat, RuntimeConfig
 from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.data.tables.unknown_categories import collect_unknown_categories, find_unknown_rows
 from ensemble_runtime.models.backends.base import Model
 from ensemble_runtime.models.backends.checks import summarize_error
+from ensemble_runtime.programs.calls.guarded_members import GuardedMembers, MemberGuards, WorkerCounters
+from ensemble_runtime.programs.calls.local_rule import LocalRule
+from ensemble_runtime.programs.calls.place_selection import PlaceSelection
 from ensemble_runtime.programs.functions.pickled.member import concatenate
 from ensemble_runtime.programs.transforms.base import Array, Tensors, TransformError
 from ensemble_runtime.programs.transforms.chain import count_rows
 from ensemble_runtime.programs.transforms.worker_interface import CallSample, MemberCall, Place
-from ensemble_runtime.server.workers.transform.guarded_members import GuardedMembers, MemberGuards
-from ensemble_runtime.server.workers.transform.local_rule import LocalRule
-from ensemble_runtime.server.workers.transform.place_selection import PlaceSelection
-from ensemble_runtime.server.workers.transform.program import has_engines
-from ensemble_runtime.server.workers.transform.session import WorkerSession
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,9 +43,9 @@ class LocalMembers(GuardedMembers):
     read_clock = staticmethod(time.process_time)  # other processes share the core
 
     def __init__(
-        self, guards: MemberGuards, session: WorkerSession, config: RuntimeConfig, models: Mapping[str, Model]
+        self, guards: MemberGuards, counters: WorkerCounters, config: RuntimeConfig, models: Mapping[str, Model]
     ) -> None:
-        super().__init__(guards, session)
+        super().__init__(guards, counters)
         options = find_functions_options(config)
         self._has_own_methods = options is not None and options.predict
         self._members = {}
@@ -90,7 +88,7 @@ class LocalMembers(GuardedMembers):
         selection.record(sample.own_seconds, sample.member_seconds)
         selection.reason = sample.obstacle or CallOutcome.SLOWER
         if sample.member_seconds is not None:
-            self._session.publish_call_times(self._members[sample.member].index, *selection.get_seconds())
+            self._counters.publish_call_times(self._members[sample.member].index, *selection.get_seconds())
         return super().record_sample(sample)
 
     def take_unknown_categories(self, first: int, count: int) -> Sequence[tuple[int, str, str]]:
@@ -106,7 +104,7 @@ class LocalMembers(GuardedMembers):
         """See `Members.predict`."""
         if self._has_own_methods:
             return self._try_members(call)
-        with self._session.pause_group_timer():
+        with self._counters.pause_group_timer():
             outputs = self._run_members(call)
         return outputs if self._rule is None else self._rule.apply(outputs)
 
@@ -145,7 +143,7 @@ class LocalMembers(GuardedMembers):
     def _run_batch(
         self, name: str, member: _LoadedMember, inputs: Sequence[Array], owners: Sequence[int]
     ) -> dict[str, Array]:
-        count = partial(self._session.count_batch, member.index, len(owners), time.perf_counter_ns())
+        count = partial(self._counters.count_batch, member.index, len(owners), time.perf_counter_ns())
         try:
             with collect_unknown_categories() as reports:
                 outputs = member.model.predict(inputs)
@@ -167,3 +165,13 @@ def _describe_member(config: RuntimeConfig, index: int, model: Model) -> _Loaded
     outputs = {format_member_output(spec.name, member.name): config.outputs.index(spec) for spec in own_outputs}
     batch_size = config.cells[config.cells_of(member.name)[0]].batch_size
     return _LoadedMember(index, model, batch_size, outputs)
+
+
+def has_engines(member: Member) -> bool:
+    """Return whether a member may be faster in place than its model's own method."""
+    return member.model.format != ModelFormat.PYTHON and not disables_engines(member)
+
+
+def disables_engines(member: Member) -> bool:
+    """Return whether the manifest disables all engines of a member."""
+    return member.engines is not None and "*" in (member.engines.disable or ())

@@ -5,15 +5,15 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import cached_property
-from typing import Any
+from typing import Any, Protocol
 
 from ensemble_runtime.checks.outputs import measure_scales
 from ensemble_runtime.checks.samples import SampleBatch, read_samples
 from ensemble_runtime.checks.tolerances import INT8, get_rounding_tolerance
 from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig
-from ensemble_runtime.config.call_outcomes import CallOutcome
+from ensemble_runtime.config.call_outcomes import CONVERSION, CallOutcome
 from ensemble_runtime.data.storage.cache import FetchedModel, verified_path
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.engines.guard import EngineGuard
@@ -22,10 +22,27 @@ from ensemble_runtime.programs.functions.layout import EnsembleLayout
 from ensemble_runtime.programs.functions.tensors.domains import declare_domains
 from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemble_runtime.programs.transforms.worker_interface import CallSample, Members, Place
-from ensemble_runtime.server.shm.transform_table import CONVERSION, TransformTable
-from ensemble_runtime.server.workers.transform.session import WorkerSession
 
 logger = logging.getLogger(__name__)
+
+
+class WorkerCounters(Protocol):
+    """The statistics of the worker in which a program runs."""
+
+    def count_call(self, model: str, outcome: CallOutcome) -> None:
+        """Count a call of a member."""
+
+    def count_original_call(self) -> None:
+        """Count a call that has run on an original model."""
+
+    def count_batch(self, member: int, rows: int, started: int, *, has_failed: bool) -> None:
+        """Count a batch that a member has computed in this process, since a `perf_counter_ns`."""
+
+    def publish_call_times(self, member: int, own_seconds: float, member_seconds: float) -> None:
+        """Publish the times of a call that has run both on the model's own method and on its member."""
+
+    def pause_group_timer(self) -> AbstractContextManager[None]:
+        """Leave a block in which the members compute out of the time of the program's own code."""
 
 
 class MemberGuards:
@@ -36,16 +53,15 @@ class MemberGuards:
         config: RuntimeConfig,
         layout: EnsembleLayout,
         samples: FetchedModel | None,
-        table: TransformTable,
-        worker: int,
+        switched_off: memoryview,
     ) -> None:
-        """The outputs in the file of `samples` give each comparison its scale."""
+        """The outputs in the file of `samples` give each comparison its scale. The workers share `switched_off`."""
         self.domains = declare_domains(layout, config)
         self._config = config
         self._outputs = {member.member: member.output.tensors for member in layout.members}
         self._samples = samples
         self._indices = {member.name: index for index, member in enumerate(config.members)}
-        self._flags = table.switched_off[table.find_set(worker)]
+        self._flags = switched_off
 
     @cached_property
     def _guards(self) -> dict[str, EngineGuard]:
@@ -100,9 +116,9 @@ class MemberGuards:
 class GuardedMembers(Members):
     """The base class of a serving worker's members, wherever they compute."""
 
-    def __init__(self, guards: MemberGuards, session: WorkerSession) -> None:
+    def __init__(self, guards: MemberGuards, counters: WorkerCounters) -> None:
         self._guards = guards
-        self._session = session
+        self._counters = counters
 
     def begin(self) -> None:
         """Serve the calls of further records."""
@@ -122,7 +138,7 @@ class GuardedMembers(Members):
 
     def count_call(self, member: str, outcome: CallOutcome) -> None:
         """See `Members.count_call`."""
-        self._session.count_call(member, outcome)
+        self._counters.count_call(member, outcome)
 
     def _choose_own_method(self, member: str, reason: CallOutcome) -> Place:
         self.count_call(member, reason)
@@ -130,7 +146,7 @@ class GuardedMembers(Members):
 
     def count_original_call(self) -> None:
         """See `Members.count_original_call`."""
-        self._session.count_original_call()
+        self._counters.count_original_call()
 
     def take_unknown_categories(self, first: int, count: int) -> Sequence[tuple[int, str, str]]:
         """Return `Answered.unknown_categories` for the records at some positions, unless the cells report them."""

@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
+from ensemble_runtime.programs.calls.place_selection import PlaceSelection
 from ensemble_runtime.programs.transforms.worker_interface import Place
-from ensemble_runtime.server.workers.transform.place_selection import PlaceSelection
 
 
 def count_places(selection, own_seconds, member_seconds, calls):

@@ -25,10 +25,10 @@ from typing import TYPE_CHECKING, Any
 from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.models.backends.trees.composites import list_outermost_estimators
+from ensemble_runtime.programs.calls.place_selection import PlaceSelection
 from ensemble_runtime.programs.functions.predict.methods import Method, is_routed, route_method
 from ensemble_runtime.programs.functions.predict.state import ModelState
 from ensemble_runtime.programs.transforms.worker_interface import Place
-from ensemble_runtime.server.workers.transform.place_selection import PlaceSelection
 
 if TYPE_CHECKING:
     from ensemble_runtime.models.engines.pipelines.direct import DirectMethod
