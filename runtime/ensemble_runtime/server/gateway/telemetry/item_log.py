@@ -242,7 +242,7 @@ class ItemLogger(PredictionLogger):
         size = 0
         records = [unpack_record(packed)[0] for packed in lease.records]
         all_row_ids = request.row_ids or self._read_row_ids(records)
-        sent_inputs = (_view_inputs(record, self._input_specs) for record in records)
+        sent_inputs = (view_inputs(record, self._input_specs) for record in records)
         task_starts = sorted(lease.results)
         step = 1 if records else lease.task_items
         for index, inputs in enumerate(sent_inputs if records else lease.list_task_inputs()):
@@ -279,7 +279,7 @@ class ItemLogger(PredictionLogger):
 
         config = self._config
         if not (self._keeps_outputs and config.in_place):
-            return _fill_columns(self._results, _view_results(select(result.outputs)))
+            return _fill_columns(self._results, view_results(select(result.outputs)))
         sources = [result.outputs, *(result.member_outputs[member.name] for member in config.members)]
         return [outputs[spec.name] for outputs in map(select, sources) for spec in config.outputs]
 
@@ -291,7 +291,7 @@ def _fill_columns(values: list[_ValueColumns], tensors: Tensors) -> Cells:
     return cells
 
 
-def _view_inputs(record: Mapping[str, Any], specs: Sequence[ItemSpec]) -> Tensors:
+def view_inputs(record: Mapping[str, Any], specs: Sequence[ItemSpec]) -> Tensors:
     """Return a sent record as JSON, and as the inputs that can hold its values."""
     files = {spec.name for spec in specs if spec.is_file}
     values = {key: value for key, value in record.items() if key not in files}
@@ -310,7 +310,7 @@ def _view_inputs(record: Mapping[str, Any], specs: Sequence[ItemSpec]) -> Tensor
     return inputs
 
 
-def _view_results(outputs: Tensors) -> Tensors:
+def view_results(outputs: Tensors) -> Tensors:
     """Return the outputs of a task, or its whole results as JSON."""
     if WHOLE_RESULT not in outputs:
         return outputs
