@@ -11,7 +11,6 @@ from random import Random
 import numpy as np
 import pandas as pd
 import pytest
-import requests
 import torch
 from sklearn.linear_model import LogisticRegression
 from sklearn.neighbors import NearestNeighbors
@@ -245,13 +244,8 @@ def test_guard_isolates_the_records_of_a_whole_batched_function(tmp_path):
     report = save(tmp_path, {}, predict, [{"x": 1.0}, {"x": 2.0}], batched=True)
     records = [{"x": 0.5, "offset": 1000 if row % 8 == 7 else 0} for row in range(64)]
     with serve(report.manifest) as (url, _):
-
-        def send_records():
-            response = requests.post(f"{url}/v1/models/saved:predict", json={"instances": records}, timeout=300)
-            return response.json()["predictions"]
-
-        wait_for(lambda: send_records() and sum_metric(url, MERGING_STOPPED), "the guard")
-        assert send_records() == [predict([record])[0] for record in records]
+        wait_for(lambda: predict_concurrently(url, records) and sum_metric(url, MERGING_STOPPED), "the guard")
+        assert predict_concurrently(url, records) == [predict([record])[0] for record in records]
 
 
 @pytest.mark.slow
