@@ -32,7 +32,7 @@ from ensemblectl.saving.observing.clock import have_expired
 from ensemblectl.saving.observing.composed import observe_composed
 from ensemblectl.saving.observing.observation import Observation, Workspace
 from ensemblectl.saving.observing.predict.attempts import observe_predict
-from ensemblectl.saving.packing.capture.findings import Captures, collect_captures, get_captures
+from ensemblectl.saving.packing.capture.findings import Captures
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import to_object_name
 from ensemblectl.saving.reading.project import UsedPaths
@@ -78,13 +78,19 @@ def save_arguments(
         draft_folder(destination) as draft,
         tempfile.TemporaryDirectory() as scratch,
         HOSTS.keep_alive(),
-        collect_captures(arguments.included),
         preserve_user_state(definition),
         ExitStack() as cleanup,
     ):
         earlier = read_earlier(destination).tree
         workspace = Workspace(
-            data, sample, record, progress, Path(scratch), arguments.ledger, allows_gpus(settings, earlier)
+            data,
+            sample,
+            record,
+            progress,
+            Path(scratch),
+            arguments.ledger,
+            Captures(arguments.included),
+            allows_gpus(settings, earlier),
         )
         check_names = partial(check_settings, settings, earlier)
         with _explaining_manifest_limits(), preserve_changing_state(definition, arguments.ledger):
@@ -116,11 +122,11 @@ def _write_folder(
     """Write and check the draft."""
     plain, rule = observation.plain, observation.rule
     project = plain.definition.project
-    captures = get_captures()
+    captures = workspace.captures
     warnings = list(observation.warnings)
     with _explaining_manifest_limits():
         name = to_object_name(destination.resolve().name, "ensemble")
-        writer = FolderWriter(observation, observation.signature, draft, name)
+        writer = FolderWriter(observation, observation.signature, draft, name, captures)
         stored = writer.write_members(workspace.progress, warnings)
         signature, stored = drop_transform(observation.signature, rule, stored, warnings)
         writer = replace(writer, signature=signature)
@@ -128,7 +134,7 @@ def _write_folder(
         cases = observation.cases or list_cases(plain, signature, rule, len(observation.runs))
         spec = writer.write_spec(stored, cases, explanation, warnings)
         captures.check_credentials()
-        variables, paths = _find_surroundings(observation, workspace.sample)
+        variables, paths = _find_surroundings(observation, workspace)
         _add_options(spec, variables.dump_options() | paths.dump_options())
         warnings += list_unchecked_steps(writer.write_manifest(spec, cases))
 
@@ -230,12 +236,13 @@ def _add_options(spec: dict[str, Any], options: Mapping[str, Any]) -> None:
         transform["options"] |= options
 
 
-def _find_surroundings(observation: Observation, sample: Sample) -> tuple[Variables, UsedPaths]:
+def _find_surroundings(observation: Observation, workspace: Workspace) -> tuple[Variables, UsedPaths]:
     """Return what the functions need from a server. The survey of a project has found it."""
     project = observation.plain.definition.project
     if project is not None:
         return project.variables, project.paths
-    return get_captures().select_variables(), get_captures().describe_paths(sample.records)
+    captures = workspace.captures
+    return captures.select_variables(), captures.describe_paths(workspace.sample.records)
 
 
 @contextmanager
@@ -256,7 +263,7 @@ def _verify(
 ) -> ServerCheck:
     """Compare a server with the stored results."""
     plain = writer.observation.plain
-    if get_captures().builds_sets and not plain.is_sealed:
+    if writer.captures.builds_sets and not plain.is_sealed:
         check_hash_seeds(writer.folder, isolation)
     check = verify_draft(writer.folder / MANIFEST, writer.write_manifest, spec, cases, warnings, gpu_members, isolation)
     # Reading the clock excuses a difference only if the time has changed the user's own results too.

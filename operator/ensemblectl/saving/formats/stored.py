@@ -14,6 +14,7 @@ from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.models.backends.trees.features import Feature
 from ensemble_runtime.programs.functions.layout import IndexRanges, MemberLayout
 from ensemble_runtime.programs.transforms.base import Array, Tensors
+from ensemblectl.saving.packing.capture.findings import Captures
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.running.prober import Prober
 
@@ -46,6 +47,8 @@ class Task:
     examples: Sequence[Example]
     folder: Path
     prober: Prober
+    captures: Captures
+    """Receives what a pickled member holds and needs."""
     value_read: str | None = None
     """See `PlainEnsemble.value_reads`."""
     exports: dict[str, Any] = field(default_factory=dict)

@@ -134,7 +134,7 @@ def _remove_training_record(metadata: Any) -> None:
 
 def _write_pickle(task: Task) -> StoredMember:
     settings, estimator = _find_settings(task, _describe(task.model.model))
-    pickled = pickle_estimator(_copy_as_it_predicts(task.model.model))
+    pickled = pickle_estimator(_copy_as_it_predicts(task.model.model), task.captures)
     path = task.make_path(".pkl")
     path.write_bytes(pickled.content)
     try:

@@ -39,7 +39,6 @@ from ensemblectl.saving.observing.observer import BATCH_RECORDS, observe_program
 from ensemblectl.saving.observing.own_models import measure_drift, run_own_models
 from ensemblectl.saving.observing.tracing import Trace, TracedCall, Tracer, trace_sample
 from ensemblectl.saving.observing.whole_data import check_index_unneeded
-from ensemblectl.saving.packing.capture.findings import get_captures
 from ensemblectl.saving.packing.capture.outside import record_opened_files
 from ensemblectl.saving.reading.definition import Definition, Model
 from ensemblectl.saving.reading.records.plain_results import Result
@@ -70,7 +69,7 @@ def observe_composed(workspace: Workspace, definition: Definition, weighting: We
         SaveError: The code fails, or a server could not reproduce it.
     """
     variants = _VariantRunner(workspace, weighting)
-    with record_opened_files(get_captures().files):
+    with record_opened_files(workspace.captures.files):
         plain, runs = _run_with_fallbacks(definition, workspace.record, variants.run)
     warnings = list(plain.notes)
     _check_members_repeatable(plain, runs[0])

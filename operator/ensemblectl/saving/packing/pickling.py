@@ -11,7 +11,7 @@ import inspect
 import io
 import marshal
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -29,7 +29,7 @@ from ensemble_runtime.programs.functions.process.settings import read_settings
 from ensemble_runtime.util.shared_imports import FORK_SAFE_PACKAGES
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.capture.canonical import CanonicalPickler
-from ensemblectl.saving.packing.capture.findings import get_captures
+from ensemblectl.saving.packing.capture.findings import Captures
 from ensemblectl.saving.packing.capture.reducers import (
     reduce_by_reference,
     reduce_compiled_model,
@@ -65,8 +65,6 @@ _LIBRARY_REDUCERS = (
     reduce_by_reference,
     reduce_compiled_model,
     reduce_keras_model,
-    reduce_logging,
-    reduce_open_file,
     reduce_threading_object,
     reduce_torch_wrapper,
     reduce_transformer,
@@ -88,6 +86,8 @@ class Pickled:
 class _Findings:
     """The code and the names that the passes have found so far."""
 
+    captures: Captures
+    """Those of all pickles of the folder, to which this one adds."""
     functions: set[FunctionType] = field(default_factory=set)
     """Those that are pickled with their code."""
     names: set[str] = field(default_factory=set)
@@ -104,6 +104,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         super().__init__(file)
         self._findings = findings
         self._members = members
+        file_reducers = [
+            partial(reduce, files=findings.captures.files) for reduce in (reduce_logging, reduce_open_file)
+        ]
+        self._reducers: list[Callable[[Any], Any]] = [*file_reducers, *_LIBRARY_REDUCERS]
 
     def reducer_override(self, obj: Any) -> Any:
         findings = self._findings
@@ -119,7 +123,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return add_cache, (obj.__wrapped__, obj.cache_parameters())  # pickle would refer to it by its name
         module = obj.__name__ if isinstance(obj, ModuleType) else _get_module_name(obj)
         findings.packages.add(module)
-        for reduce in _LIBRARY_REDUCERS:
+        for reduce in self._reducers:
             if (reduced := reduce(obj)) is not NotImplemented:
                 return reduced
         reduced = super().reducer_override(obj)
@@ -194,8 +198,8 @@ def _explore(value: object, findings: _Findings, members: Mapping[int, str]) -> 
 
 
 def _dump(value: object, findings: _Findings, members: Mapping[int, str], *, has_code: bool) -> Pickled:
-    """Pickle a value whose findings are complete, and report them to `collect_captures`."""
-    captures = get_captures()
+    """Pickle a value whose findings are complete, and add them to its captures."""
+    captures = findings.captures
     for function in findings.functions:
         captures.add_function(function)
     file = io.BytesIO()
@@ -232,6 +236,7 @@ def pickle_objects(
     objects: Mapping[str, Any],
     values: Sequence[Value],
     *,
+    captures: Captures | None = None,
     members: Sequence[Model] = (),
     modules: Collection[str] = (),
     needs_pandas: bool = False,
@@ -242,6 +247,7 @@ def pickle_objects(
     Args:
         subject: What they are, for messages.
         values: What they receive and return, whose types may need packages too.
+        captures: Receives what the pickle holds and needs. Pass it for every pickle that is stored.
         members: The models, whose weights stay out unless they are kept.
         modules: The installed modules of a project that they call.
         needs_pandas: Whether they receive a DataFrame.
@@ -254,8 +260,8 @@ def pickle_objects(
     if keeps_models:
         objects = {**objects, MODELS_KEY: {model.name: model.original for model in members}}
         names_by_id |= {id(model.original): model.name for model in members}
-    findings = _Findings(packages={"numpy", *_list_value_packages(values), *(["pandas"] if needs_pandas else [])})
-    findings.keeps_models = keeps_models
+    packages = {"numpy", *_list_value_packages(values), *(["pandas"] if needs_pandas else [])}
+    findings = _Findings(captures or Captures(), packages=packages, keeps_models=keeps_models)
     while True:
         known = len(findings.functions)
         content = {**objects, MODULES_KEY: dict(sorted(findings.user_modules.items()))}
@@ -296,9 +302,9 @@ def _select_large(sizes: Iterable[tuple[str, int | None]]) -> dict[str, int]:
     return large_objects
 
 
-def pickle_estimator(estimator: Any) -> Pickled:
-    """Pickle a scikit-learn estimator alone, with the user's own steps."""
-    findings = _Findings()
+def pickle_estimator(estimator: Any, captures: Captures | None = None) -> Pickled:
+    """Pickle a scikit-learn estimator alone, with the user's own steps. For `captures`, see `pickle_objects`."""
+    findings = _Findings(captures or Captures())
     while True:
         known = len(findings.functions)
         _explore(estimator, findings, {})
@@ -344,7 +350,7 @@ def _measure_captured(
             continue
         counter = _Counter()
         try:
-            _Pickler(counter, _Findings(names=set(findings.names)), members).dump(value)
+            _Pickler(counter, _Findings(findings.captures, names=set(findings.names)), members).dump(value)
         except Exception:  # an object's own methods may raise anything
             yield name, None
         else:

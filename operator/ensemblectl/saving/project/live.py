@@ -10,7 +10,7 @@ from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments
 from ensemblectl.saving.observing.predict.programs import ProgramCopy
 from ensemblectl.saving.observing.predict.reference import Reference, run_watched
-from ensemblectl.saving.packing.capture.findings import collect_captures
+from ensemblectl.saving.packing.capture.findings import Captures
 from ensemblectl.saving.packing.capture.outside import record_opened_files
 from ensemblectl.saving.project.messages import Request
 from ensemblectl.saving.running.prober import silence_output
@@ -26,9 +26,10 @@ def find_pickling_obstacle(arguments: Arguments) -> str | None:
     """
     definition = arguments.definition
     assert definition.combine is not None
-    with collect_captures(arguments.included) as captures, silence_output():
+    captures = Captures(arguments.included)
+    with silence_output():
         try:
-            program = ProgramCopy(definition.combine, definition.models, widens_halves=False)
+            program = ProgramCopy(definition.combine, definition.models, widens_halves=False, captures=captures)
         except Exception as error:  # loading runs the methods of the user's objects
             return str(error).removeprefix("function 'predict': ").partition("; ")[0]
         if credentials := captures.list_credentials():

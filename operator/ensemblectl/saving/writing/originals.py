@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import zipfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.programs.functions.layout import OriginalLayout
 from ensemble_runtime.programs.functions.pickled.archive import write_entries
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.packing.capture.findings import collect_captures, get_captures
+from ensemblectl.saving.packing.capture.findings import Captures
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.reading.definition import Definition, Model
 from ensemblectl.saving.writing.folder import ORIGINALS
 from ensemblectl.saving.writing.manifest import describe_file
 
 
-def _write_originals(folder: Path, models: Sequence[Model], digests: Mapping[str, dict[str, str]]) -> None:
+def _write_originals(
+    folder: Path, models: Sequence[Model], digests: Mapping[str, dict[str, str]], captures: Captures
+) -> None:
     """Write the file. `digests` are by the name of each model.
 
     Raises:
@@ -28,25 +30,29 @@ def _write_originals(folder: Path, models: Sequence[Model], digests: Mapping[str
             objects = {"model": model.unwrapped}
             if model.preprocess is not None:
                 objects["preprocess"] = model.preprocess
-            pickled = pickle_objects(f"member '{model.name}'", objects, [])
+            pickled = pickle_objects(f"member '{model.name}'", objects, [], captures=captures)
             own_digests = digests.get(model.name, {})
             layout = OriginalLayout(name=model.name, digests=own_digests, widens_halves=model.widens_halves)
             write_entries(archive, f"{index}/", pickled.header, layout, pickled.content)
 
 
 def write_originals(
-    folder: Path, definition: Definition, members: Sequence[Mapping[str, Any]], warnings: list[str]
+    folder: Path,
+    definition: Definition,
+    members: Sequence[Mapping[str, Any]],
+    included: Collection[str],
+    warnings: list[str],
 ) -> dict[str, Any] | None:
-    """Return the entry of the file, or None. `members` are those of the manifest.
+    """Return the entry of the file, or None. `members` are those of the manifest; see `Captures.included`.
 
     Its packages are not pinned, so that exported networks still serve from an image without their library.
     """
     digests = {}
     for model, member in zip(definition.models, members, strict=True):
         digests[model.name] = {member["name"]: member["model"]["sha256"]}
+    captures = Captures(included)
     try:
-        with collect_captures(get_captures().included) as captures:
-            _write_originals(folder, definition.models, digests)
+        _write_originals(folder, definition.models, digests, captures)
     except SaveError as error:
         (folder / ORIGINALS).unlink()
         warnings.append(

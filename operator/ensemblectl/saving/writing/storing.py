@@ -25,6 +25,7 @@ from ensemblectl.saving.formats.causes import describe_failure
 from ensemblectl.saving.formats.onnx_files import write_keras
 from ensemblectl.saving.formats.sizes import list_other_sizes, run_examples
 from ensemblectl.saving.formats.stored import NOT_ACCELERATED, Example, StoredMember, Task, UnsuitableError
+from ensemblectl.saving.packing.capture.findings import Captures
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.reading.definition import Kind, Model
 from ensemblectl.saving.reading.gpu_state import read_tf32_flags
@@ -58,6 +59,7 @@ def store_member(
     index: int,
     folder: Path,
     plain: PlainEnsemble,
+    captures: Captures,
     exports: dict[str, Any],
 ) -> StoredMember:
     """Write one member into a folder. All its members get the same `exports`; see `Task.exports`.
@@ -66,7 +68,7 @@ def store_member(
         SaveError: It cannot even be pickled.
         UnsuitableError: It is a model of a project, and could only be a Python member.
     """
-    task = _make_task(signature, outputs, index, folder, plain.prober)
+    task = _make_task(signature, outputs, index, folder, plain.prober, captures)
     task = replace(task, value_read=plain.value_reads.get(task.model.name), exports=exports)
     existing = set(folder.iterdir())
     causes: list[str] = []
@@ -136,7 +138,9 @@ def _remove(paths: Iterable[Path]) -> None:
             path.unlink()
 
 
-def _make_task(signature: Signature, outputs: Sequence[TensorSpec], index: int, folder: Path, prober: Prober) -> Task:
+def _make_task(
+    signature: Signature, outputs: Sequence[TensorSpec], index: int, folder: Path, prober: Prober, captures: Captures
+) -> Task:
     member = signature.members[index]
     layout = signature.layout.members[index]
     specs = {spec.name: spec for spec in signature.inputs}
@@ -149,7 +153,7 @@ def _make_task(signature: Signature, outputs: Sequence[TensorSpec], index: int, 
             continue
         examples.append(Example(_conform(rows, inputs), [own[run] for own in arrays]))
     own_outputs = [by_name[name] for name in layout.output.tensors]
-    task = Task(member.model, layout, inputs, own_outputs, examples, folder, prober)
+    task = Task(member.model, layout, inputs, own_outputs, examples, folder, prober, captures)
     may_be_exported = member.model.is_network and member.model.preprocess is None and not layout.is_serialized
     return replace(task, examples=_choose_network_examples(task, signature)) if may_be_exported else task
 
@@ -181,7 +185,7 @@ def _write_python_member(task: Task) -> StoredMember:
     objects = {"model": model, CLASSES_KEY: task.layout.arguments.structure.classes}
     if task.model.preprocess is not None:
         objects["preprocess"] = task.model.preprocess
-    pickled = pickle_objects(f"member '{task.model.name}'", objects, [task.layout.arguments])
+    pickled = pickle_objects(f"member '{task.model.name}'", objects, [task.layout.arguments], captures=task.captures)
     is_torch = _is_torch_code(task.model)
     class_name = SAVED_TORCH_CLASS if is_torch else SAVED_CLASS
     source = _ENTRY_SOURCE.format(

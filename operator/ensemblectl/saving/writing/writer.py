@@ -17,6 +17,7 @@ from ensemblectl.saving.formats.domains import add_domain, needs_original
 from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.saving.observing.observation import Observation
+from ensemblectl.saving.packing.capture.findings import Captures
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.tensors.signature import Signature
@@ -43,6 +44,7 @@ class FolderWriter:
     """That of the observation, or its form without a transform."""
     folder: Path
     name: str
+    captures: Captures
 
     def write_members(self, progress: Progress, warnings: list[str]) -> list[StoredMember]:
         """Write the file of each member."""
@@ -53,7 +55,7 @@ class FolderWriter:
 
         def store(index: int) -> StoredMember:
             progress.show(f"writing member {index + 1} of {len(models)}, '{models[index].name}'")
-            return store_member(self.signature, outputs, index, self.folder / MEMBERS, plain, exports)
+            return store_member(self.signature, outputs, index, self.folder / MEMBERS, plain, self.captures, exports)
 
         has_time_limit = plain.definition.project is not None
         stored = convert_models(models, store) if has_time_limit else list(map(store, range(len(models))))
@@ -84,7 +86,7 @@ class FolderWriter:
             spec["transforms"][0]["options"] |= self._describe_program()
         originals = None
         if self._needs_originals(members):
-            originals = write_originals(self.folder, definition, spec["members"], warnings)
+            originals = write_originals(self.folder, definition, spec["members"], self.captures.included, warnings)
         if originals is not None:
             spec["transforms"][0]["files"][ORIGINALS_ROLE] = originals
         if explanation is not None:
@@ -153,6 +155,7 @@ class FolderWriter:
             "the functions",
             objects,
             values,
+            captures=self.captures,
             members=models if definition.project is None else (),
             modules=() if definition.project is None else definition.project.modules,
             keeps_models=definition.predict is not None,

@@ -29,7 +29,6 @@ from ensemblectl.saving.observing.predict.recording import Recording, begin_reco
 from ensemblectl.saving.observing.predict.reference import Reference, run_reference
 from ensemblectl.saving.observing.results import compare_results
 from ensemblectl.saving.observing.tracing import Trace
-from ensemblectl.saving.packing.capture.findings import get_captures
 from ensemblectl.saving.packing.capture.outside import record_opened_files
 from ensemblectl.saving.reading.definition import Definition, Kind, Model, read_models
 from ensemblectl.saving.reading.records.plain_results import Result
@@ -131,7 +130,7 @@ def _explain_whole_function(definition: Definition, use: GpuUse | None) -> str |
 def _provide_reference(workspace: Workspace, definition: Definition) -> Reference:
     if definition.project is not None:
         return Reference(definition.project.results, definition.project.varying)
-    with record_opened_files(get_captures().files):
+    with record_opened_files(workspace.captures.files):
         return run_reference(definition, workspace.sample, workspace.progress, workspace.ledger)
 
 

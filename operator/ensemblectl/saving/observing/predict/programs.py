@@ -23,6 +23,7 @@ from ensemble_runtime.programs.functions.predict.state import ModelState
 from ensemble_runtime.programs.functions.structures import flatten_arguments, flatten_output, to_array
 from ensemblectl.saving.observing.results import compute_results
 from ensemblectl.saving.observing.tracing import TracedCall, Tracer
+from ensemblectl.saving.packing.capture.findings import Captures
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.reading.records.plain_results import Result
@@ -33,11 +34,20 @@ from ensemblectl.saving.running.plain import Flat, PlainEnsemble, copy_leaf
 class ProgramCopy:
     """`predict` and its models, from their pickle. They share no object with the user's."""
 
-    def __init__(self, function: Callable[[Any], Any], models: Sequence[Model], *, widens_halves: bool) -> None:
+    def __init__(
+        self,
+        function: Callable[[Any], Any],
+        models: Sequence[Model],
+        *,
+        widens_halves: bool,
+        captures: Captures | None = None,
+    ) -> None:
         """Raise `SaveError` if the function cannot be pickled."""
         self.originals = {model.name: model for model in models}
         self.widens_halves = widens_halves or any(model.widens_halves for model in models)
-        pickled = pickle_objects("function 'predict'", {"predict": function}, (), members=models, keeps_models=True)
+        pickled = pickle_objects(
+            "function 'predict'", {"predict": function}, (), captures=captures, members=models, keeps_models=True
+        )
         placement = Placement(widens_halves=self.widens_halves)
         self._placement = placement if pickled.header.had_gpu or placement != ON_CPU else None
         self._objects = load_pickle(io.BytesIO(pickled.content), placement)

@@ -5,9 +5,8 @@ from __future__ import annotations
 import dis
 import os
 import zipfile
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import FunctionType
 from typing import Any
@@ -143,22 +142,3 @@ def _read_variables(function: FunctionType) -> dict[Any, Any]:
     parameters = reversed(code.co_varnames[: code.co_argcount])
     variables.update(zip(parameters, reversed(function.__defaults__ or ()), strict=False))
     return variables | (function.__kwdefaults__ or {})
-
-
-_current: ContextVar[Captures | None] = ContextVar("captures", default=None)
-
-
-@contextmanager
-def collect_captures(included: Collection[str] = ()) -> Iterator[Captures]:
-    """Yield the findings about every pickle that is written in the block, by the writer of any format."""
-    captures = Captures(included)
-    token = _current.set(captures)
-    try:
-        yield captures
-    finally:
-        _current.reset(token)
-
-
-def get_captures() -> Captures:
-    """Return the findings that are being collected, or new ones outside `collect_captures`."""
-    return _current.get() or Captures()

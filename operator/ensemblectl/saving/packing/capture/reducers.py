@@ -29,7 +29,7 @@ from ensemble_runtime.programs.functions.pickled.captured_files import (
     load_open_file,
 )
 from ensemble_runtime.programs.functions.pickled.keras_models import PicklableKerasModel
-from ensemblectl.saving.packing.capture.findings import get_captures
+from ensemblectl.saving.packing.capture.outside import OpenedFiles
 from ensemblectl.saving.packing.user_code import is_user_module
 
 _HOST_PACKAGES = ("_pytest", "absl", "ensemblectl", "ipykernel", "IPython", "rich", "traitlets")
@@ -53,10 +53,10 @@ def _find_module_name(module: ModuleType) -> str | None:
     return next((name for name, loaded in list(sys.modules.items()) if loaded is module), None)
 
 
-def reduce_open_file(obj: Any) -> Any:
+def reduce_open_file(obj: Any, files: OpenedFiles) -> Any:
     """Refer to a database file, and to a file that is being written. Store one that is being read."""
     if type(obj) is sqlite3.Connection:
-        return _reduce_database(obj)
+        return _reduce_database(obj, files)
     for name in ("stdout", "stderr"):  # a notebook has streams of its own
         if obj is getattr(sys, name):
             return getattr, (sys, name)
@@ -70,21 +70,21 @@ def reduce_open_file(obj: Any) -> Any:
     if not is_plain:
         return NotImplemented
     path = str(Path(obj.name).absolute())
-    get_captures().files.add_held_file(path)
+    files.add_held_file(path)
     return append_to_file, (path, encoding, getattr(obj, "errors", None))
 
 
-def _reduce_database(connection: sqlite3.Connection) -> Any:
+def _reduce_database(connection: sqlite3.Connection, files: OpenedFiles) -> Any:
     cursor = sqlite3.Cursor(connection)  # unlike the connection's own, it has no row factory
     path = os.fsdecode(cursor.execute("PRAGMA database_list").fetchone()[2])
     if not path:
         return load_database, (connection.serialize(), connection.row_factory)
-    get_captures().files.add_held_database(path, is_written=connection.total_changes > 0)
+    files.add_held_database(path, is_written=connection.total_changes > 0)
     attributes = {name: getattr(connection, name) for name in ("row_factory", "text_factory", "isolation_level")}
     return connect_database, (path, attributes)
 
 
-def reduce_logging(obj: Any) -> Any:
+def reduce_logging(obj: Any, files: OpenedFiles) -> Any:
     """Store a logger with its handlers and its parents. By itself, pickle stores only its name."""
     if obj is logging:
         loggers = [each for each in logging.root.manager.loggerDict.values() if _logs_to_file(each)]
@@ -93,7 +93,7 @@ def reduce_logging(obj: Any) -> Any:
         handlers = list(filter(_is_own_handler, obj.handlers))
         return load_logger, (obj.name, obj.level, obj.propagate, handlers, obj.filters, obj.parent)
     if issubclass(type(obj), logging.FileHandler):  # it opens the file for its first line
-        get_captures().files.add_held_file(obj.baseFilename)
+        files.add_held_file(obj.baseFilename)
         return object.__new__, (type(obj),), vars(obj) | {"stream": None, "mode": "a"}
     if type(obj) is logging.StreamHandler:
         return object.__new__, (type(obj),), vars(obj) | {"stream": find_handler_stream(obj.stream)}
