@@ -6,11 +6,11 @@ import os
 import zipfile
 
 from ensemble_runtime.programs.functions.project.index import INDEX_ENTRY, Entry, ProjectIndex
-from ensemblectl.saving.observing.predict.reference import Reference
+from ensemblectl.saving.observing.predict.reference import ReferenceResults
 from ensemblectl.saving.project.files.access import Accesses
 from ensemblectl.saving.project.messages import Request, Survey
 from ensemblectl.saving.project.storing import store_project
-from ensemblectl.saving.reading.records.file_records import FileArguments
+from ensemblectl.saving.reading.file_records import FileArguments
 
 
 def write(root, files):
@@ -30,7 +30,7 @@ def store(root, *, earlier=None, include=(), exclude=(), **used):
     accesses = Accesses(**{kind: {os.path.normpath(root / name) for name in names} for kind, names in used.items()})
     entry = Entry(module="infer", attribute="predict", working_folder=str(root), import_paths=(str(root),))
     request = Request(root / "out", root, entry, [], include=include, exclude=exclude)
-    survey = Survey(entry, Reference([]), FileArguments(), accesses, [], [], frozenset(), 2**63)
+    survey = Survey(entry, ReferenceResults([]), FileArguments(), accesses, [], [], frozenset(), 2**63)
     files = store_project(request, survey, root.parent / "stored.zip", earlier)
     with zipfile.ZipFile(files.stored.files["project"]) as archive:
         return ProjectIndex.model_validate_json(archive.read(INDEX_ENTRY)), files

@@ -1,10 +1,15 @@
-"""The function `ensemblectl.save`; see docs/reference/save.md."""
+"""The function `ensemblectl.save`; see docs/reference/save.md.
+
+It decides how the ensemble is stored. A project is saved from its source, and live objects are pickled. A live
+`predict` that needs more than a pickle holds, such as a file, is saved from its source too if it has one.
+"""
 
 from __future__ import annotations
 
 import inspect
 import os
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -15,28 +20,33 @@ from ensemble_runtime.programs.functions.apps.interfaces import accepts_argument
 from ensemble_runtime.programs.functions.project.index import Entry
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
-from ensemblectl.saving.observing.predict.reference import run_reference
+from ensemblectl.saving.observing.predict.programs import ProgramCopy
+from ensemblectl.saving.observing.predict.reference import ReferenceResults, run_reference, run_watched
+from ensemblectl.saving.packing.captures import Captures
+from ensemblectl.saving.packing.outside import record_opened_files
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.apps import parse_headers, read_app_options, suggest_app
-from ensemblectl.saving.project.live import find_pickling_obstacle, reserve_surveyed_rows
-from ensemblectl.saving.project.requests import Options, make_request
-from ensemblectl.saving.project.steps import run_survey, save_project
+from ensemblectl.saving.project.messages import Request
+from ensemblectl.saving.project.steps import Options, make_request, run_survey, save_project
 from ensemblectl.saving.project.survey import list_user_modules
 from ensemblectl.saving.project.target import find_source, parse_target
-from ensemblectl.saving.reading.records.data_files import read_data
-from ensemblectl.saving.reading.records.file_records import describe_file_records
+from ensemblectl.saving.reading.data_files import read_data
+from ensemblectl.saving.reading.file_records import describe_file_records
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.run import save_arguments
 from ensemblectl.saving.running.ledger import RunLedger
+from ensemblectl.saving.running.prober import silence_output
 from ensemblectl.saving.running.user_state import preserve_changing_state
 from ensemblectl.saving.tensors.rules import read_weighting
 from ensemblectl.saving.writing.folder import MANIFEST
 from ensemblectl.saving.writing.settings.argument import declares_side_effects, read_argument
-from ensemblectl.util.messages import note, show_notes
+from ensemblectl.util.messages import format_names, note, show_notes
 
 __all__ = ["SaveReport", "parse_headers", "save"]
 
 _DECLARED_EFFECT = "`manifest` declares `sideEffects`"
+
+_TRIED_RECORDS = 4
 
 
 def save(
@@ -184,7 +194,7 @@ def _read_records(data: Any, *, is_batched: bool) -> Any:
 def _save_objects(destination: Path, arguments: Arguments, options: Options, predict: Any, data: Any) -> SaveReport:
     """Pickle the live objects, unless `predict` comes from a project and needs more than a pickle holds."""
     source = None if predict is None else find_source(predict)
-    obstacle = None if source is None else find_pickling_obstacle(arguments)
+    obstacle = None if source is None else _find_pickling_obstacle(arguments)
     notes = []
     if source is not None and obstacle is not None:
         root, entry = source
@@ -196,7 +206,7 @@ def _save_objects(destination: Path, arguments: Arguments, options: Options, pre
             request = make_request(destination, root, entry, data, options)
             if ledger.has_outside_effects:
                 arguments = replace(arguments, reference=live)
-                request = reserve_surveyed_rows(request, arguments, live)
+                request = _reserve_surveyed_rows(request, arguments, live)
             survey = run_survey(request, live)
             report = save_project(request, survey)
         except EnsembleError as error:
@@ -244,3 +254,43 @@ def _choose_last_function(combine: Any, postprocess: Any, predict: Any, *, has_r
     if has_rule:
         raise SaveError("`rule` and `weights` replace `combine`; pass a function that follows them as `postprocess`")
     return combine
+
+
+def _find_pickling_obstacle(arguments: Arguments) -> str | None:
+    """Return why a pickle cannot hold all that the function needs, or None.
+
+    The copy's caches are empty, so it also opens the files that the live function has read earlier.
+    """
+    definition = arguments.definition
+    assert definition.combine is not None
+    captures = Captures(arguments.included)
+    with silence_output():
+        try:
+            program = ProgramCopy(definition.combine, definition.models, widens_halves=False, captures=captures)
+        except Exception as error:  # loading runs the methods of the user's objects
+            return str(error).removeprefix("function 'predict': ").partition("; ")[0]
+        if credentials := captures.list_credentials():
+            return f"its pickle would hold {format_names(credentials)}"
+        try:
+            with record_opened_files(captures.files):
+                for row in range(min(_TRIED_RECORDS, len(arguments.sample.records))):
+                    run_watched(definition, program.call, arguments.sample.take([row]), arguments.ledger)
+                    if arguments.ledger.has_side_effects:
+                        break
+        except SaveError as error:
+            return f"from its pickle, {error}"
+    files = captures.list_files(arguments.sample.records)
+    return f"it opens {format_names(Path(file).name for file in files)}" if files else None
+
+
+def _reserve_surveyed_rows(request: Request, arguments: Arguments, live: ReferenceResults) -> Request:
+    """Divide the last runs of a function with side effects between the survey and the step after it.
+
+    Raises:
+        SaveError: Too few records are left.
+    """
+    ledger = arguments.ledger
+    rows = ledger.select_rows(arguments.sample, range(len(live.results)), at_least=2)[1::2]
+    surveyed = replace(request, ledger=deepcopy(ledger), surveyed_rows=rows)
+    ledger.count_run(arguments.sample.take(rows))  # the survey's own count is lost if it fails
+    return surveyed

@@ -18,10 +18,9 @@ from ensemble_operator.api.document import documents
 from ensemble_runtime.errors import ManifestError
 from ensemblectl.checking.verify.report import describe_flips
 from ensemblectl.clients.host.pool import HOSTS
-from ensemblectl.saving.checking.check import ServerCheck, VerificationError, describe_faulty_steps
-from ensemblectl.saving.checking.dependencies.hash_seeds import check_hash_seeds
-from ensemblectl.saving.checking.dependencies.packages import provide_packages
+from ensemblectl.saving.checking.check import ServerCheck, ServerCheckError, check_hash_seeds, describe_faulty_steps
 from ensemblectl.saving.checking.isolation import Isolation
+from ensemblectl.saving.checking.packages import provide_packages
 from ensemblectl.saving.checking.remedies import verify_draft
 from ensemblectl.saving.checking.succession import find_restart_cause, has_update_reserve, read_widths
 from ensemblectl.saving.errors import SaveError
@@ -32,27 +31,24 @@ from ensemblectl.saving.observing.clock import have_expired
 from ensemblectl.saving.observing.composed import observe_composed
 from ensemblectl.saving.observing.observation import Observation, Workspace
 from ensemblectl.saving.observing.predict.attempts import observe_predict
-from ensemblectl.saving.packing.capture.findings import Captures
+from ensemblectl.saving.packing.captures import Captures
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import to_object_name
-from ensemblectl.saving.reading.project import UsedPaths
+from ensemblectl.saving.reading.project import UsedPaths, Variables
 from ensemblectl.saving.reading.sample import Sample
-from ensemblectl.saving.reading.variables import Variables
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.running.user_state import preserve_changing_state, preserve_user_state
 from ensemblectl.saving.tensors.limits import describe_columns, list_limits
 from ensemblectl.saving.tensors.padding import describe_paddings
 from ensemblectl.saving.tensors.signature import Signature
-from ensemblectl.saving.writing.background import write_background
-from ensemblectl.saving.writing.direct.rewrite import drop_transform
+from ensemblectl.saving.writing.direct import drop_transform
 from ensemblectl.saving.writing.folder import MANIFEST, ORIGINALS, draft_folder
 from ensemblectl.saving.writing.gpu_settings import allows_gpus, describe_precisions, list_gpu_members
 from ensemblectl.saving.writing.samples import list_unchecked_steps
 from ensemblectl.saving.writing.settings.argument import check_settings, read_argument
-from ensemblectl.saving.writing.settings.earlier import read_earlier
 from ensemblectl.saving.writing.settings.edits import Tree
-from ensemblectl.saving.writing.settings.merge import merge_settings
-from ensemblectl.saving.writing.writer import FolderWriter
+from ensemblectl.saving.writing.settings.merge import merge_settings, read_earlier
+from ensemblectl.saving.writing.writer import FolderWriter, write_background
 from ensemblectl.util.manifests.files import GENERATED
 
 
@@ -278,7 +274,7 @@ def _naming_files(captures: Captures, sample: Sample) -> Iterator[None]:
     """Add the files that the code uses to a failed verification, whose server does not find relative paths."""
     try:
         yield
-    except VerificationError as error:
+    except ServerCheckError as error:
         error.args = ("; ".join([str(error), *captures.describe_files(sample.records)]),)
         raise
 

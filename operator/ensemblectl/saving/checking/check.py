@@ -1,4 +1,8 @@
-"""Has `ensemblectl verify` serve a saved folder from a new process, in another directory."""
+"""Checks a draft in new processes, because the user's own process hides what a pickle lacks.
+
+`ensemblectl verify` serves the folder from another directory. Functions that build sets also run under several hash
+seeds: a result that follows the order of a set would fail the stored check of only some replicas.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +17,12 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.checks.comparison import Comparison, StepMismatch
+from ensemblectl.data.item_rows import describe_chain
 from ensemblectl.saving.checking.isolation import Isolation, prepare_python
+from ensemblectl.saving.checking.trial import TrialRequest, run_trial
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.writing.folder import MANIFEST, SAMPLES
+from ensemblectl.util.manifests.files import read_manifest
 
 _MESSAGE_LINES = 12
 _CAUSES = (
@@ -22,8 +30,11 @@ _CAUSES = (
     "set, or it may depend on the number of threads, as k-nearest neighbors do unless they use algorithm='ball_tree'"
 )
 
+_HASH_SEEDS = range(1, 7)
+"""Two strings have the same order under all of them once in 32 saves, and three strings almost never."""
 
-class VerificationError(SaveError):
+
+class ServerCheckError(SaveError):
     """The server does not reproduce the stored results."""
 
     def __init__(self, message: str, records: Sequence[int] = ()) -> None:
@@ -32,7 +43,7 @@ class VerificationError(SaveError):
         """The positions of the stored records that differ. It is empty if the server or a request has failed."""
 
 
-class TooManyFlipsError(VerificationError):
+class TooManyFlipsError(ServerCheckError):
     """Every step matches, but the members' rounding changes more results than are near a boundary."""
 
     def __init__(self, flips: Comparison) -> None:
@@ -59,13 +70,13 @@ class ServerCheck:
     estimators: Sequence[str] = ()
 
 
-def describe_faulty_steps(steps: Sequence[StepMismatch]) -> VerificationError:
+def describe_faulty_steps(steps: Sequence[StepMismatch]) -> ServerCheckError:
     """Return the error that names the first of these steps."""
     records: set[int] = set()
     for step in steps:
         records.update(step.records)
     message = f"in the server, {steps[0].step} differs from plain Python: {steps[0].cause}; {_CAUSES}"
-    return VerificationError(message, sorted(records))
+    return ServerCheckError(message, sorted(records))
 
 
 def verify_in_new_process(manifest: Path, isolation: Isolation | None = None) -> ServerCheck:
@@ -88,7 +99,7 @@ def verify_in_new_process(manifest: Path, isolation: Isolation | None = None) ->
         comparisons = list(map(_read_comparison, report.get("saved", ())))
     except ValueError:
         cause = "\n".join(done.stderr.strip().splitlines()[-_MESSAGE_LINES:])
-        raise VerificationError(
+        raise ServerCheckError(
             f"the saved ensemble does not serve from a new process in another directory:\n{cause}"
         ) from None
     steps = list(map(StepMismatch.model_validate, report.get("steps", ())))
@@ -108,3 +119,20 @@ def _read_comparison(document: dict[str, Any]) -> Comparison:
     if document["largestDifference"] is None:  # JSON has no infinity
         document = document | {"largestDifference": math.inf}
     return Comparison.model_validate(document)
+
+
+def check_hash_seeds(draft: Path, isolation: Isolation | None) -> None:
+    """Run the stored functions under several hash seeds, and raise `SaveError` if the outcome varies."""
+    spec = read_manifest(draft / MANIFEST).ensemble.spec
+    if not spec.transforms:
+        return
+    request = TrialRequest(ensemble=describe_chain(spec), samples=(draft / SAMPLES).absolute(), members=set())
+    outcomes = (run_trial(request, isolation, PYTHONHASHSEED=str(seed)) for seed in _HASH_SEEDS)
+    first = next(outcomes)
+    for outcome in outcomes:
+        steps = first.failures.keys() ^ outcome.failures.keys()
+        if steps:
+            raise SaveError(
+                f"the result of {min(steps)} depends on the hash seed, which differs in each process; where your "
+                "code iterates over a set, use `sorted(values)` or `dict.fromkeys(values)`"
+            )

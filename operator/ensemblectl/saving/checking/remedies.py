@@ -10,7 +10,7 @@ from typing import Any
 
 from ensemble_runtime.config import DeviceKind, ModelFormat
 from ensemble_runtime.config.formats import format_info
-from ensemblectl.saving.checking.check import ServerCheck, TooManyFlipsError, VerificationError, verify_in_new_process
+from ensemblectl.saving.checking.check import ServerCheck, ServerCheckError, TooManyFlipsError, verify_in_new_process
 from ensemblectl.saving.checking.isolation import Isolation
 from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.saving.writing.gpu_settings import is_eager_torch
@@ -42,7 +42,7 @@ def verify_draft(
     while True:
         try:
             return _verify_on_devices(manifest, write, spec, cases, gpu_members, isolation)
-        except VerificationError as error:
+        except ServerCheckError as error:
             members = _choose_members(spec)
             gpu_member = _find_member_needing_gpu(spec, error)
             if gpu_member is not None:
@@ -78,7 +78,7 @@ def _verify_on_devices(
     return check
 
 
-def _find_member_needing_gpu(spec: dict[str, Any], error: VerificationError) -> dict[str, Any] | None:
+def _find_member_needing_gpu(spec: dict[str, Any], error: ServerCheckError) -> dict[str, Any] | None:
     """Return the member that has failed for the lack of a GPU, which a process for CPU cells does not see."""
     causes = "\n".join(filter(_GPU_WORDS.search, str(error).splitlines()))
     members: list[dict[str, Any]] = spec["members"]
@@ -113,7 +113,7 @@ def _disable_engines(members: list[dict[str, Any]], error: TooManyFlipsError) ->
     return f"{names}: the engines are turned off, which is slower, because with their rounding {error.flips.describe()}"
 
 
-def _describe_failed_probes(error: VerificationError) -> str:
+def _describe_failed_probes(error: ServerCheckError) -> str:
     outcome = "returns other results than plain Python" if error.records else "fails"
     return (
         f"the server {outcome} for synthetic records with missing, empty, infinite or fractional values; if clients "

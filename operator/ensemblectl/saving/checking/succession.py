@@ -13,7 +13,7 @@ from ensemble_operator.manifests.revision import check_fixed_fields, check_rollo
 from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.errors import ManifestError
 from ensemblectl.running.local.training.wheels import PACKAGES
-from ensemblectl.saving.packing.distributions.wheels import is_saved_wheel
+from ensemblectl.saving.packing.wheels import is_saved_wheel
 from ensemblectl.saving.writing.folder import MANIFEST
 from ensemblectl.util.manifests.files import read_text
 

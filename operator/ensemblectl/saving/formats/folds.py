@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from ensemblectl.saving.formats.stored import Task
+from ensemblectl.saving.formats.stored import MemberTask
 
 
 class _ArchitecturePickler(pickle.Pickler):
@@ -41,7 +41,7 @@ def _list_weights(module: Any) -> dict[str, Any]:
     return dict([*module.named_parameters(remove_duplicate=False), *module.named_buffers(remove_duplicate=False)])
 
 
-def identify_architecture(task: Task, module: Any) -> str:
+def identify_architecture(task: MemberTask, module: Any) -> str:
     """Return a digest of all that decides a module's graph. One that cannot be pickled gets a key of its own."""
     file = io.BytesIO()
     layout = task.layout.model_dump(exclude={"name", "member"})

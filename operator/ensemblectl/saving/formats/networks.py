@@ -1,4 +1,8 @@
-"""Exports a live torch module from its real arguments, to ONNX or else with torch.export."""
+"""Exports a live torch module from its real arguments, to ONNX or else with torch.export.
+
+No exporter handles every module, and a trace silently fixes what it has seen, such as the length of a handwritten
+recurrent loop. So the exporters are tried in turn, and each file must reproduce the module on all examples.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.overrides import TorchFunctionMode
 
 from ensemble_runtime.checks import tolerances
 from ensemble_runtime.config import ModelFormat, TensorSpec
@@ -19,16 +25,22 @@ from ensemble_runtime.programs.functions.layout import Form, MemberLayout
 from ensemble_runtime.programs.functions.pickled.member import concatenate
 from ensemble_runtime.programs.functions.structures import flatten_output, rebuild
 from ensemble_runtime.programs.functions.tensors.calls import pass_arguments
+from ensemblectl.importing.authoring.dimensions import MAX_CHECKED_ROWS
 from ensemblectl.importing.authoring.torch_export import FrozenLine, TorchExport, record_frozen_lines
 from ensemblectl.saving.formats import folds
-from ensemblectl.saving.formats.causes import add_user_line
 from ensemblectl.saving.formats.convolutions import convert_1d_convolutions
-from ensemblectl.saving.formats.guards import add_guard_examples
 from ensemblectl.saving.formats.input_checks import add_input_checks
-from ensemblectl.saving.formats.loops import has_fixed_lengths
+from ensemblectl.saving.formats.network_files import strip_onnx_file, strip_program, strip_torchscript_file
 from ensemblectl.saving.formats.onnx_files import check_onnx_file
-from ensemblectl.saving.formats.stored import StoredMember, Task, UnsuitableError, check_outputs, naming_shapes
-from ensemblectl.saving.packing.capture.network_files import strip_onnx_file, strip_program, strip_torchscript_file
+from ensemblectl.saving.formats.sizes import add_guard_examples
+from ensemblectl.saving.formats.stored import (
+    MemberTask,
+    StoredMember,
+    UnsuitableError,
+    add_user_line,
+    check_outputs,
+    naming_shapes,
+)
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.reading.module_state import preserve_module
 from ensemblectl.saving.running.prober import call_with_limit
@@ -73,7 +85,7 @@ class _Exportable(torch.nn.Module):  # type: ignore[misc]
         return tuple(value.unsqueeze(0) if layout.wraps_output else value for value in outputs)
 
 
-def list_writers(task: Task) -> Iterator[Callable[[], StoredMember]]:
+def list_writers(task: MemberTask) -> Iterator[Callable[[], StoredMember]]:
     """Yield the ways to write a module, the best first. Each may raise anything."""
     if any(spec.text for spec in task.inputs):
         raise UnsuitableError("it takes texts, and only a graph of tensors can be exported")
@@ -101,7 +113,7 @@ def list_writers(task: Task) -> Iterator[Callable[[], StoredMember]]:
 class _Attempts:
     """Runs the exporters of one module, each quietly and with a time limit."""
 
-    def __init__(self, task: Task, module: Any, arguments: Sequence[Any]) -> None:
+    def __init__(self, task: MemberTask, module: Any, arguments: Sequence[Any]) -> None:
         self._task = task
         self._module = module
         self._arguments = arguments
@@ -142,12 +154,12 @@ def _silence_exporters() -> Iterator[None]:
         os.close(stdout)
 
 
-def _list_dynamic_axes(spec: TensorSpec, task: Task) -> dict[int, str]:
+def _list_dynamic_axes(spec: TensorSpec, task: MemberTask) -> dict[int, str]:
     batch = {} if task.layout.runs_alone else {0: "rows"}
     return batch | {axis: f"length{axis}" for axis, size in enumerate(spec.shape, start=1) if size == -1}
 
 
-def _plan_export(task: Task, module: Any, arguments: Sequence[Any]) -> TorchExport:
+def _plan_export(task: MemberTask, module: Any, arguments: Sequence[Any]) -> TorchExport:
     inputs = {spec.name: _list_dynamic_axes(spec, task) for spec in task.inputs}
     outputs = {}
     for spec in task.outputs:  # an output's lengths need not be those of an input
@@ -156,19 +168,19 @@ def _plan_export(task: Task, module: Any, arguments: Sequence[Any]) -> TorchExpo
     return TorchExport(module, arguments, inputs, list(outputs), outputs)
 
 
-def _trace_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
+def _trace_to_onnx(task: MemberTask, module: Any, arguments: Sequence[Any]) -> StoredMember:
     try:
         _trace(task, module, arguments, allows_lengths=False)
     except _FrozenError as error:
         with preserve_module(module):
-            is_harmless = error.reads_only_lengths and has_fixed_lengths(task, module, arguments)
+            is_harmless = error.reads_only_lengths and _has_fixed_lengths(task, module, arguments)
         if not is_harmless:
             raise
         _trace(task, module, arguments, allows_lengths=True)
     return _describe_onnx_file(task, task.make_path(".onnx"))
 
 
-def _trace(task: Task, module: Any, arguments: Sequence[Any], *, allows_lengths: bool) -> None:
+def _trace(task: MemberTask, module: Any, arguments: Sequence[Any], *, allows_lengths: bool) -> None:
     def check(lines: Sequence[FrozenLine]) -> None:
         suspects = [line for line in lines if not line.is_shape_assertion]
         if any(not (allows_lengths and line.reads_length) for line in suspects):
@@ -185,7 +197,7 @@ def _trace(task: Task, module: Any, arguments: Sequence[Any], *, allows_lengths:
         _plan_export(task, traced, arguments).trace(path)
 
 
-def _export_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
+def _export_to_onnx(task: MemberTask, module: Any, arguments: Sequence[Any]) -> StoredMember:
     architecture = folds.identify_architecture(task, module)
     # It returns to `exports` after its check, so a module that fails with another's graph then gets its own.
     exported = task.exports.pop(architecture, None) or _plan_export(task, module, arguments).export_unoptimized()
@@ -202,14 +214,14 @@ def _export_to_onnx(task: Task, module: Any, arguments: Sequence[Any]) -> Stored
     return stored
 
 
-def _describe_onnx_file(task: Task, path: Path) -> StoredMember:
+def _describe_onnx_file(task: MemberTask, path: Path) -> StoredMember:
     index_ranges = add_input_checks(path, [example.inputs for example in task.examples])
     convert_1d_convolutions(path)
     taken = check_onnx_file(task, path, {spec.name: spec.name for spec in task.inputs})
     return StoredMember(path, {"format": ModelFormat.ONNX}, inputs=taken, index_ranges=index_ranges)
 
 
-def _export_program(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
+def _export_program(task: MemberTask, module: Any, arguments: Sequence[Any]) -> StoredMember:
     axes = tuple(dict.fromkeys(_list_dynamic_axes(spec, task), torch.export.Dim.DYNAMIC) for spec in task.inputs)
     program = torch.export.export(module, tuple(arguments), dynamic_shapes=(axes,), strict=False)
     _drop_dtype_assertions(program)
@@ -229,7 +241,7 @@ def _drop_dtype_assertions(program: Any) -> None:
     program.graph_module.recompile()
 
 
-def _write_torchscript(task: Task, module: Any, arguments: Sequence[Any]) -> StoredMember:
+def _write_torchscript(task: MemberTask, module: Any, arguments: Sequence[Any]) -> StoredMember:
     with record_frozen_lines() as lines:
         traced = torch.jit.trace(module, arguments, check_trace=False)
     _check_module(task, traced)
@@ -243,17 +255,50 @@ def _write_torchscript(task: Task, module: Any, arguments: Sequence[Any]) -> Sto
     return _describe_torch_file(task, path, ModelFormat.TORCH_SCRIPT, notes)
 
 
-def _check_module(task: Task, exported: Any) -> None:
+def _check_module(task: MemberTask, exported: Any) -> None:
     for example in task.examples:
         with naming_shapes(example):
             outputs = exported(*(torch.from_numpy(example.inputs[spec.name].copy()) for spec in task.inputs))
             check_outputs(example.outputs, [output.numpy() for output in outputs], tolerances.FP32.relative)
 
 
-def _describe_torch_file(task: Task, path: Path, file_format: ModelFormat, notes: Sequence[str]) -> StoredMember:
+def _describe_torch_file(task: MemberTask, path: Path, file_format: ModelFormat, notes: Sequence[str]) -> StoredMember:
     source = {"format": file_format, "trained_with": make_pins({"torch": torch.__version__})}
     positions = {
         "inputs": {spec.name: str(index) for index, spec in enumerate(task.inputs)},
         "outputs": {spec.name: str(index) for index, spec in enumerate(task.outputs)},
     }
     return StoredMember(path, source, positions, warnings=notes)
+
+
+class _LengthRecorder(TorchFunctionMode):  # type: ignore[misc]
+    def __init__(self) -> None:
+        super().__init__()
+        self.lengths: list[int] = []
+
+    def __torch_function__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = operator(*args, **kwargs or {})
+        name = getattr(operator, "__name__", "")
+        if name == "__len__":
+            self.lengths.append(result)
+        elif name == "unbind":  # iteration calls it
+            self.lengths.append(len(result))
+        return result
+
+
+def _has_fixed_lengths(task: MemberTask, module: Any, arguments: Sequence[Any]) -> bool:
+    """Return whether each `len` of a tensor, and each iteration over one, is independent of the inputs."""
+    if not all(spec.fixed for spec in task.inputs):
+        return False
+    row_counts = [1] if task.layout.runs_alone else [1, 2, MAX_CHECKED_ROWS]
+    try:
+        first = _record_lengths(module, arguments, row_counts[0])
+        return all(_record_lengths(module, arguments, rows) == first for rows in row_counts[1:])
+    except Exception:  # fake tensors have no values, so a size that depends on those raises
+        return False
+
+
+def _record_lengths(module: Any, arguments: Sequence[Any], rows: int) -> list[int]:
+    with FakeTensorMode(allow_non_fake_inputs=True), _LengthRecorder() as recorder:
+        module(*(torch.empty(rows, *tensor.shape[1:], dtype=tensor.dtype) for tensor in arguments))
+    return list(recorder.lengths)

@@ -12,10 +12,10 @@ from ensemble_runtime.data.storage.external_data import list_model_files
 from ensemblectl.clients.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.importing.authoring.onnx_file import OnnxFile
 from ensemblectl.importing.export.commands import EXPORT, ExportRequest
-from ensemblectl.saving.formats.stored import StoredMember, Task, UnsuitableError, check_outputs, naming_shapes
+from ensemblectl.saving.formats.stored import MemberTask, StoredMember, UnsuitableError, check_outputs, naming_shapes
 
 
-def check_onnx_file(task: Task, path: Path, names: Mapping[str, str]) -> list[str]:
+def check_onnx_file(task: MemberTask, path: Path, names: Mapping[str, str]) -> list[str]:
     """Run all examples, and return the inputs that the graph takes. `names` has its own name for each input.
 
     Raises:
@@ -35,7 +35,7 @@ def check_onnx_file(task: Task, path: Path, names: Mapping[str, str]) -> list[st
     return taken
 
 
-def write_keras(task: Task) -> StoredMember:
+def write_keras(task: MemberTask) -> StoredMember:
     """Export a Keras model. The export runs in a process of its own, because it needs Keras's torch backend."""
     if not hasattr(task.model.keras, "ops"):
         raise UnsuitableError("it is a Keras 2 model, and only Keras 3 can be exported")
@@ -60,7 +60,7 @@ def write_keras(task: Task) -> StoredMember:
     return StoredMember(path, {"format": ModelFormat.ONNX}, {"inputs": names, "outputs": outputs})
 
 
-def _match_keras_inputs(task: Task, own_names: list[str]) -> dict[str, str]:
+def _match_keras_inputs(task: MemberTask, own_names: list[str]) -> dict[str, str]:
     """Keras matches a mapping to its inputs by their names, or else in the order of the sorted keys."""
     tensors = [spec.name for spec in task.inputs]
     keys = list(map(str, task.layout.arguments.structure.keys))

@@ -1,8 +1,14 @@
-"""The arguments and results of the members' writers."""
+"""What the writers of all formats share: their task, their result, and the causes of their failures.
+
+A format that cannot hold a model is no error, because the next one is tried. The report then needs a short cause, with
+the line of the user's code at which an export has failed.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import sys
+import traceback
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,7 +20,8 @@ from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.models.backends.trees.features import Feature
 from ensemble_runtime.programs.functions.layout import IndexRanges, MemberLayout
 from ensemble_runtime.programs.transforms.base import Array, Tensors
-from ensemblectl.saving.packing.capture.findings import Captures
+from ensemblectl.saving.packing.captures import Captures
+from ensemblectl.saving.packing.user_code import is_user_module
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.running.prober import Prober
 
@@ -37,7 +44,7 @@ class Example:
 
 
 @dataclass(frozen=True)
-class Task:
+class MemberTask:
     """A member to write."""
 
     model: Model
@@ -96,3 +103,20 @@ def check_outputs(expected: Sequence[Array], actual: Sequence[Array], tolerance:
         difference = relative_difference([wanted], [found], tolerance)
         if difference > tolerance:
             raise UnsuitableError(f"its outputs differ from the model's own by {min(difference, 1):.2%}")
+
+
+def describe_failure(error: BaseException) -> str:
+    """Return one line. The place of the fault is never shortened."""
+    cause = str(error) if isinstance(error, UnsuitableError) else summarize_error(error)[:CAUSE_CHARACTERS]
+    callers = []
+    for frame, number in traceback.walk_tb(error.__traceback__):
+        callers.append((frame.f_globals.get("__name__", ""), f"{frame.f_code.co_filename}:{number}"))
+    return add_user_line(cause, reversed(callers))
+
+
+def add_user_line(cause: str, callers: Iterable[tuple[str, str]]) -> str:
+    """Add the first of the callers that is the user's code. Each is the name of a module, and a `file:line`."""
+    for module, line in callers:
+        if is_user_module(sys.modules.get(module)):
+            return cause if line in cause else f"{cause} (from {line})"
+    return cause

@@ -22,7 +22,7 @@ from ensemble_runtime.models.backends.trees.sklearn import describe_estimator
 from ensemble_runtime.programs.functions.layout import Form
 from ensemblectl.importing.authoring.columns import is_category_use
 from ensemblectl.saving.formats.acceleration import describe_estimator_engines, describe_tree_engines
-from ensemblectl.saving.formats.stored import StoredMember, Task, UnsuitableError, check_outputs
+from ensemblectl.saving.formats.stored import MemberTask, StoredMember, UnsuitableError, check_outputs
 from ensemblectl.saving.packing.pickling import pickle_estimator
 from ensemblectl.saving.reading.definition import Kind, Model
 
@@ -84,7 +84,7 @@ def is_classifier(model: Model) -> bool:
     return False
 
 
-def list_writers(task: Task) -> Iterator[Callable[[], StoredMember]]:
+def list_writers(task: MemberTask) -> Iterator[Callable[[], StoredMember]]:
     """Yield the ways to write a model, the best first. Each may raise anything."""
     layout = task.layout
     if layout.arguments.structure.kind != "leaf" or layout.runs_alone:
@@ -104,7 +104,7 @@ def list_writers(task: Task) -> Iterator[Callable[[], StoredMember]]:
     yield partial(_write_pickle, task)
 
 
-def _write_booster(task: Task, library: str) -> StoredMember:
+def _write_booster(task: MemberTask, library: str) -> StoredMember:
     model = _copy_as_it_predicts(task.model.model)
     if library == "xgboost":
         path, name = task.make_path(".ubj"), ModelFormat.XGBOOST
@@ -132,7 +132,7 @@ def _remove_training_record(metadata: Any) -> None:
             del metadata[key]
 
 
-def _write_pickle(task: Task) -> StoredMember:
+def _write_pickle(task: MemberTask) -> StoredMember:
     settings, estimator = _find_settings(task, _describe(task.model.model))
     pickled = pickle_estimator(_copy_as_it_predicts(task.model.model), task.captures)
     path = task.make_path(".pkl")
@@ -146,7 +146,7 @@ def _write_pickle(task: Task) -> StoredMember:
     return StoredMember(path, source, settings, features=estimator.features, acceleration=acceleration)
 
 
-def _find_settings(task: Task, estimator: Estimator) -> tuple[dict[str, Any], Estimator]:
+def _find_settings(task: MemberTask, estimator: Estimator) -> tuple[dict[str, Any], Estimator]:
     """Return the fields of the member with which the runtime reproduces the live model, and what it then serves.
 
     Raises:
@@ -186,7 +186,7 @@ def _spell_categories(categories: Sequence[Any]) -> tuple[str, ...]:
     return tuple(str(value).lower() if isinstance(value, bool) else str(value) for value in categories)
 
 
-def _check_predictions(task: Task, model: TabularModel) -> None:
+def _check_predictions(task: MemberTask, model: TabularModel) -> None:
     for example in task.examples:
         actual = model.predict([example.inputs[spec.name] for spec in task.inputs])
         expected = list(map(cast_output, example.outputs, task.outputs))  # the runtime returns labels as bytes

@@ -28,9 +28,9 @@ from ensemble_runtime.programs.functions.pickled.adapters import (
 from ensemble_runtime.programs.functions.pickled.signatures import follow_annotations
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.predict.recording import Recording
-from ensemblectl.saving.observing.predict.reference import Reference
+from ensemblectl.saving.observing.predict.reference import ReferenceResults
 from ensemblectl.saving.reading.definition import Definition, read_definition, read_models
-from ensemblectl.saving.reading.records.polars_data import adapt_polars, has_function
+from ensemblectl.saving.reading.polars_data import adapt_polars, has_function
 from ensemblectl.saving.reading.sample import Sample, read_sample, split_array
 from ensemblectl.saving.running.ledger import RunLedger
 from ensemblectl.saving.tensors.rules import Weighting
@@ -51,7 +51,7 @@ class Arguments:
     weighting: Weighting | None = None
     """Set if a rule combines the members."""
     ledger: RunLedger = field(default_factory=RunLedger)
-    reference: Reference | None = None
+    reference: ReferenceResults | None = None
     """The results of a live `predict` with side effects, if it has already run."""
     recording: Recording | None = None
     """The calls of a project with side effects."""

@@ -34,8 +34,8 @@ from ensemble_runtime.programs.transforms.worker_interface import MemberCall, Me
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
 from ensemblectl.saving.observing.results import compute_results, have_same_results
-from ensemblectl.saving.observing.tracing import Trace, TracedCall
-from ensemblectl.saving.reading.records.plain_results import Result
+from ensemblectl.saving.observing.tracing import ProgramTrace, TracedCall
+from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import encode_sample, encode_texts
 from ensemblectl.saving.running.equality import is_same_output
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
@@ -192,7 +192,7 @@ def _convert(values: Array, spec: ItemSpec) -> Array:
 
 
 def record_cases(
-    plain: PredictEnsemble, signature: Signature, runs: Sequence[Run], traces: Sequence[Trace]
+    plain: PredictEnsemble, signature: Signature, runs: Sequence[Run], traces: Sequence[ProgramTrace]
 ) -> tuple[StoredCases, Mapping[str, int]]:
     """Return the cases of a `predict`, and by member the number of calls that have not fit it.
 
@@ -298,7 +298,7 @@ def _record_case(recorder: _CaseRecorder, run: Run) -> StoredRequest:
     return request
 
 
-def _repeat_calls(recorder: _CaseRecorder, run: Run, trace: Trace) -> StoredRequest:
+def _repeat_calls(recorder: _CaseRecorder, run: Run, trace: ProgramTrace) -> StoredRequest:
     try:
         request, outputs = recorder.repeat_calls(run, trace.calls)
     except Exception as error:  # the user's models may raise anything

@@ -37,11 +37,11 @@ from ensemblectl.saving.observing.independence import check_independence, compar
 from ensemblectl.saving.observing.observation import Observation, Workspace
 from ensemblectl.saving.observing.observer import BATCH_RECORDS, observe_program
 from ensemblectl.saving.observing.own_models import measure_drift, run_own_models
-from ensemblectl.saving.observing.tracing import Trace, TracedCall, Tracer, trace_sample
+from ensemblectl.saving.observing.tracing import CallTracer, ProgramTrace, TracedCall, trace_sample
 from ensemblectl.saving.observing.whole_data import check_index_unneeded
-from ensemblectl.saving.packing.capture.outside import record_opened_files
+from ensemblectl.saving.packing.outside import record_opened_files
 from ensemblectl.saving.reading.definition import Definition, Model
-from ensemblectl.saving.reading.records.plain_results import Result
+from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.equality import are_same_results, is_same_output, is_same_value
 from ensemblectl.saving.running.ledger import MAX_RUNS
@@ -197,7 +197,7 @@ class _VariantRunner:
             self._check_batch_size(plain, runs)
         return runs
 
-    def _trace_sample(self, plain: PlainEnsemble) -> list[Trace]:
+    def _trace_sample(self, plain: PlainEnsemble) -> list[ProgramTrace]:
         workspace = self._workspace
         rows = self._ledger.select_rows(workspace.sample, range(len(workspace.sample.records)))
         shares_requests = _can_share_request(workspace.sample.take(rows), workspace.record)
@@ -206,7 +206,7 @@ class _VariantRunner:
         program = partial(self._run_program, plain)
         return trace_sample(program, sample, workspace.progress, batch_size=batch_size, watched_runs=_WATCHED_RUNS)
 
-    def _run_program(self, plain: PlainEnsemble, sample: Sample, tracer: Tracer) -> Sequence[Result]:
+    def _run_program(self, plain: PlainEnsemble, sample: Sample, tracer: CallTracer) -> Sequence[Result]:
         """With its first argument, this is the `Program` of a variant."""
         self._ledger.count_run(sample)
         try:
@@ -297,7 +297,7 @@ def _can_share_request(sample: Sample, layout: Record) -> bool:
     return True
 
 
-def _trace_member(plain: PlainEnsemble, tracer: Tracer, model: Model, arguments: Flat) -> Flat:
+def _trace_member(plain: PlainEnsemble, tracer: CallTracer, model: Model, arguments: Flat) -> Flat:
     output, seconds = tracer.call_model(model.name, partial(plain.predict, model, arguments))
     if model.name in tracer.effects:
         raise MemberEffectError(
@@ -308,7 +308,7 @@ def _trace_member(plain: PlainEnsemble, tracer: Tracer, model: Model, arguments:
     return output
 
 
-def _build_run(definition: Definition, trace: Trace) -> Run:
+def _build_run(definition: Definition, trace: ProgramTrace) -> Run:
     """Return a trace as a run, in which the members of one function share its result."""
     arguments = {model.function: call.arguments for model, call in zip(definition.models, trace.calls, strict=True)}
     outputs = {call.model: call.output for call in trace.calls}

@@ -29,7 +29,7 @@ from ensemblectl.saving.reading.sample import Sample, can_hold_null, list_free_t
 from ensemblectl.saving.running.equality import are_same_results, is_padded, is_same_output, is_same_value
 from ensemblectl.saving.running.plain import PlainEnsemble, Run
 from ensemblectl.saving.tensors.probes import MAX_PROBED_COLUMNS
-from ensemblectl.saving.tensors.widening.variations import resize_lists
+from ensemblectl.saving.tensors.variations import resize_lists
 from ensemblectl.util.messages import format_names
 
 _MEMBER_ROWS = 4

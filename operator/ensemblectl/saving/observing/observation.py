@@ -12,7 +12,7 @@ from ensemble_runtime.checks.requests import ClockUse, RecordCosts
 from ensemble_runtime.config.transforms.functions import GpuNeeds
 from ensemble_runtime.programs.functions.layout import Record
 from ensemblectl.saving.observing.cases import StoredCases
-from ensemblectl.saving.packing.capture.findings import Captures
+from ensemblectl.saving.packing.captures import Captures
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import Model
 from ensemblectl.saving.reading.sample import Sample

@@ -18,7 +18,7 @@ from ensemble_runtime.programs.transforms.base import Array, Tensors, take_row
 from ensemble_runtime.programs.transforms.chain import count_rows
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.definition import Kind, Model
-from ensemblectl.saving.reading.records.plain_results import is_json_result
+from ensemblectl.saving.reading.plain_results import is_json_result
 from ensemblectl.saving.running.equality import is_same_output
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
 from ensemblectl.saving.tensors.rules import RuleSetup

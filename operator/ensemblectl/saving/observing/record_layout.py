@@ -19,8 +19,8 @@ from ensemble_runtime.data.tables.frames import list_categories
 from ensemble_runtime.data.tables.value_types import Null, resolve_null
 from ensemble_runtime.programs.functions.layout import Record
 from ensemble_runtime.programs.functions.structures import to_array
-from ensemblectl.saving.reading.records.value_types import identify_null
 from ensemblectl.saving.reading.sample import Sample
+from ensemblectl.saving.reading.value_types import identify_null
 from ensemblectl.saving.running.equality import is_same_run
 from ensemblectl.saving.running.plain import PlainEnsemble, Run, is_table
 from ensemblectl.saving.tensors.probes import MAX_PROBED_COLUMNS

@@ -13,7 +13,7 @@ from ensemble_runtime.programs.functions.project.entry import find_project_app
 from ensemble_runtime.programs.functions.results.conversion import split_result
 from ensemble_runtime.programs.functions.tensors.values import has_names
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.reading.records.plain_results import Result, find_family
+from ensemblectl.saving.reading.plain_results import Result, find_family
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.plain import PlainEnsemble
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from ensemblectl.saving.progress import Progress
-from ensemblectl.saving.reading.records.plain_results import Result
+from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.plain import Flat, measure_flats
 from ensemblectl.saving.running.side_effects import SideEffectWatch
@@ -43,13 +43,13 @@ class TracedCall:
 
 
 @dataclass(frozen=True)
-class Trace:
+class ProgramTrace:
     """One run of a program."""
 
     sample: Sample
     calls: Sequence[TracedCall]
     obstacles: Mapping[str, str]
-    """See `Tracer.obstacles`."""
+    """See `CallTracer.obstacles`."""
     results: Sequence[Result]
     seconds: float
     """The CPU time of the whole run."""
@@ -69,7 +69,7 @@ class Trace:
         return call_bytes + result_bytes + repeated_calls * _REPEATED_CALL_BYTES
 
 
-class Tracer:
+class CallTracer:
     """Collects the calls of one run."""
 
     def __init__(self, *, watches_models: bool = False) -> None:
@@ -92,7 +92,7 @@ class Tracer:
         return output, time.process_time() - started
 
 
-Program = Callable[[Sample, Tracer], Sequence[Result]]
+Program = Callable[[Sample, CallTracer], Sequence[Result]]
 """Returns the result of each record, and passes the calls of its models to the tracer. It raises only `SaveError`."""
 
 
@@ -110,20 +110,20 @@ class SampleBudget:
         return is_late or self._held_bytes > _MAX_RUN_BYTES
 
 
-def trace_run(program: Program, sample: Sample, *, watches_models: bool) -> Trace:
-    """Run a program once; see `Tracer`."""
-    tracer = Tracer(watches_models=watches_models)
+def trace_run(program: Program, sample: Sample, *, watches_models: bool) -> ProgramTrace:
+    """Run a program once; see `CallTracer`."""
+    tracer = CallTracer(watches_models=watches_models)
     started = time.process_time()
     results = program(sample, tracer)
-    return Trace(sample, tracer.calls, tracer.obstacles, results, time.process_time() - started)
+    return ProgramTrace(sample, tracer.calls, tracer.obstacles, results, time.process_time() - started)
 
 
 def trace_sample(
     program: Program, sample: Sample, progress: Progress, *, batch_size: int = 1, watched_runs: int = 0
-) -> list[Trace]:
+) -> list[ProgramTrace]:
     """Run a program on as many records as `SampleBudget` allows, and watch the models in the first runs."""
     count = len(sample.records)
-    traces: list[Trace] = []
+    traces: list[ProgramTrace] = []
     budget = SampleBudget()
     for first in range(0, count, batch_size):
         progress.show(f"running plain Python: {first:,} of {count:,} records")

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import cloudpickle
@@ -23,14 +23,14 @@ import cloudpickle
 from ensemble_runtime.config.pins import CLOUDPICKLE
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.programs.functions.layout import MODELS_KEY, Form, Value
-from ensemble_runtime.programs.functions.pickled.archive import MODULES_KEY, ArchiveHeader, add_cache
+from ensemble_runtime.programs.functions.pickled.archive import MODULES_KEY, ArchiveHeader, MemberStandIn, add_cache
 from ensemble_runtime.programs.functions.predict.methods import ROUTED_METHODS, bind_method
 from ensemble_runtime.programs.functions.process.settings import read_settings
 from ensemble_runtime.util.shared_imports import FORK_SAFE_PACKAGES
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.packing.capture.canonical import CanonicalPickler
-from ensemblectl.saving.packing.capture.findings import Captures
-from ensemblectl.saving.packing.capture.reducers import (
+from ensemblectl.saving.packing.canonical import CanonicalPickler
+from ensemblectl.saving.packing.captures import Captures
+from ensemblectl.saving.packing.reducers import (
     reduce_by_reference,
     reduce_compiled_model,
     reduce_keras_model,
@@ -39,10 +39,6 @@ from ensemblectl.saving.packing.capture.reducers import (
     reduce_threading_object,
     reduce_torch_wrapper,
     reduce_transformer,
-)
-from ensemblectl.saving.packing.stand_ins import (
-    list_replaced_objects,
-    reduce_to_stand_in,
 )
 from ensemblectl.saving.packing.user_code import (
     import_user_package,
@@ -55,7 +51,7 @@ from ensemblectl.saving.packing.user_code import (
     select_installed,
     shorten_filename,
 )
-from ensemblectl.saving.reading.definition import Model
+from ensemblectl.saving.reading.definition import Kind, Model
 
 LARGE_BYTES = 5 * 2**20
 _CACHED_FUNCTION: Any = type(cache(len))
@@ -83,7 +79,7 @@ class Pickled:
 
 
 @dataclass
-class _Findings:
+class _PickleFindings:
     """The code and the names that the passes have found so far."""
 
     captures: Captures
@@ -99,7 +95,7 @@ class _Findings:
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    def __init__(self, file: Any, findings: _Findings, members: Mapping[int, str]) -> None:
+    def __init__(self, file: Any, findings: _PickleFindings, members: Mapping[int, str]) -> None:
         """`members` has the name of each member by the `id` of its model."""
         super().__init__(file)
         self._findings = findings
@@ -112,7 +108,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, obj: Any) -> Any:
         findings = self._findings
         if id(obj) in self._members and not findings.keeps_models:
-            return reduce_to_stand_in(obj, self._members, findings.names)
+            return _reduce_to_stand_in(obj, self._members, findings.names)
         if findings.keeps_models and self._is_routed_method(obj):
             return bind_method, (obj.__self__, obj.__name__)
         if isinstance(obj, CodeType):  # cloudpickle would drop the name of its file, which a traceback needs
@@ -191,13 +187,13 @@ def _pickling_user_modules_by_value() -> Iterator[None]:
             cloudpickle.unregister_pickle_by_value(module)
 
 
-def _explore(value: object, findings: _Findings, members: Mapping[int, str]) -> None:
+def _explore(value: object, findings: _PickleFindings, members: Mapping[int, str]) -> None:
     """Add to the findings, with the fast pickler."""
     with _pickling_user_modules_by_value():
         _Pickler(_Counter(), findings, members).dump(value)
 
 
-def _dump(value: object, findings: _Findings, members: Mapping[int, str], *, has_code: bool) -> Pickled:
+def _dump(value: object, findings: _PickleFindings, members: Mapping[int, str], *, has_code: bool) -> Pickled:
     """Pickle a value whose findings are complete, and add them to its captures."""
     captures = findings.captures
     for function in findings.functions:
@@ -256,12 +252,12 @@ def pickle_objects(
     Raises:
         SaveError: Something cannot be pickled.
     """
-    names_by_id = {id(model): name for name, model in list_replaced_objects(members)}
+    names_by_id = {id(model): name for name, model in _list_replaced_objects(members)}
     if keeps_models:
         objects = {**objects, MODELS_KEY: {model.name: model.original for model in members}}
         names_by_id |= {id(model.original): model.name for model in members}
     packages = {"numpy", *_list_value_packages(values), *(["pandas"] if needs_pandas else [])}
-    findings = _Findings(captures or Captures(), packages=packages, keeps_models=keeps_models)
+    findings = _PickleFindings(captures or Captures(), packages=packages, keeps_models=keeps_models)
     while True:
         known = len(findings.functions)
         content = {**objects, MODULES_KEY: dict(sorted(findings.user_modules.items()))}
@@ -288,7 +284,7 @@ def _leave_imports_to_project(header: ArchiveHeader) -> ArchiveHeader:
     return header.model_copy(update={"modules": preloaded, "keras_backend": None})
 
 
-def _describe_failure(objects: Mapping[str, Any], findings: _Findings, members: Mapping[int, str]) -> str:
+def _describe_failure(objects: Mapping[str, Any], findings: _PickleFindings, members: Mapping[int, str]) -> str:
     sizes = _measure_captured(objects, findings, {} if findings.keeps_models else members)
     culprits = [name for name, size in sizes if size is None]
     return f"`{culprits[-1]}`" if culprits else "an object that is referred to"
@@ -304,7 +300,7 @@ def _select_large(sizes: Iterable[tuple[str, int | None]]) -> dict[str, int]:
 
 def pickle_estimator(estimator: Any, captures: Captures | None = None) -> Pickled:
     """Pickle a scikit-learn estimator alone, with the user's own steps. For `captures`, see `pickle_objects`."""
-    findings = _Findings(captures or Captures())
+    findings = _PickleFindings(captures or Captures())
     while True:
         known = len(findings.functions)
         _explore(estimator, findings, {})
@@ -327,7 +323,7 @@ def _list_value_packages(values: Sequence[Value]) -> Iterator[str]:
 
 
 def _measure_captured(
-    objects: Mapping[str, Any], findings: _Findings, members: Mapping[int, str]
+    objects: Mapping[str, Any], findings: _PickleFindings, members: Mapping[int, str]
 ) -> Iterator[tuple[str, int | None]]:
     """Yield the name of each object that a function has captured, and its pickled size, or None if that fails."""
     captured: dict[str, Any] = {}
@@ -350,7 +346,7 @@ def _measure_captured(
             continue
         counter = _Counter()
         try:
-            _Pickler(counter, _Findings(findings.captures, names=set(findings.names)), members).dump(value)
+            _Pickler(counter, _PickleFindings(findings.captures, names=set(findings.names)), members).dump(value)
         except Exception:  # an object's own methods may raise anything
             yield name, None
         else:
@@ -365,3 +361,39 @@ def _list_bound_values(function: Any) -> dict[str, Any]:
     if isinstance(owner, FunctionType | ModuleType):
         return {}
     return {f"self.{name}": value for name, value in getattr(owner, "__dict__", {}).items()}
+
+
+def _list_replaced_objects(members: Sequence[Model]) -> list[tuple[str, Any]]:
+    """Return each object that stands for a member, with that member's name."""
+    replaced = []
+    for model in members:
+        # A callable, or the owner of a method, may be the object whose method preprocesses.
+        may_preprocess = model.kind is Kind.CALLABLE or model.method is not None
+        if not may_preprocess:
+            replaced.append((model.name, model.original))
+        if model.kind is Kind.TORCH:
+            from ensemblectl.saving.reading.torch_modules import unwrap_module  # it imports torch
+
+            replaced.append((model.name, unwrap_module(model.original)))
+    return replaced
+
+
+def _reduce_to_stand_in(model: Any, members: Mapping[int, str], names: set[str]) -> tuple[Any, ...]:
+    """Reduce a model to the attributes among `names`. `members` has the name of each model by its `id`."""
+    return MemberStandIn, (members[id(model)],), _read_light_attributes(model, names)
+
+
+def _read_light_attributes(model: Any, names: set[str]) -> dict[str, Any]:
+    attributes = {}
+    for name in sorted(names):
+        with suppress(Exception):  # most names are no attributes of this model, and a property may raise anything
+            value = getattr(model, name)
+            has_weights = hasattr(value, "parameters") and next(iter(value.parameters()), None) is not None
+            is_foreign_method = isinstance(value, MethodType) and not is_user_module(inspect.getmodule(value))
+            if not (name.startswith("__") or has_weights or is_foreign_method):
+                attributes[name] = value
+    if "parameters" in names and "device" in names:  # as in `next(model.parameters()).device`
+        with suppress(AttributeError, TypeError):
+            weights = [SimpleNamespace(device=weight.device, dtype=weight.dtype) for weight in model.parameters()]
+            attributes["parameters"] = partial(iter, weights)
+    return attributes

@@ -18,7 +18,7 @@ import ensemble_operator
 import ensemble_runtime
 import ensemblectl
 from ensemble_runtime.config.pins import PYTHON, Pins, make_pins
-from ensemblectl.saving.packing.distributions.installed import limit_pins, read_installation
+from ensemblectl.saving.packing.installed import limit_pins, read_installation
 
 _OWN_PACKAGES = ("ensemble_operator", "ensemble_runtime", "ensemblectl")
 _OWN_FOLDERS = [next(iter(package.__path__)) for package in (ensemble_operator, ensemble_runtime, ensemblectl)]

@@ -19,8 +19,8 @@ from ensemblectl.data.files import read_bytes
 from ensemblectl.data.readers.opening import open_content
 from ensemblectl.data.sources import Source
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.packing.capture.credentials import has_sensitive_name
-from ensemblectl.saving.reading.records.data_files import DataFiles, read_data
+from ensemblectl.saving.packing.credentials import has_sensitive_name
+from ensemblectl.saving.reading.data_files import DataFiles, read_data
 
 _VARIABLE = re.compile(r"\$\{?(\w+)")
 _CREDENTIAL_HEADERS = ("authorization", "cookie", "proxy-authorization")

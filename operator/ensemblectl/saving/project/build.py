@@ -1,13 +1,21 @@
-"""Imports a stored project as a server will, and writes the folder. It is a step of `processes`."""
+"""Imports a stored project as a server will, and writes the folder. It is a step of `processes`.
+
+The copy must first reproduce the survey's results, which shows that no file is missing. The same pass finds the models.
+With side effects it is the last run of each record, so it also traces each model from the record after its first call.
+A model that then fails to convert runs as it is, and the folder is written again without its member.
+"""
 
 from __future__ import annotations
 
 import os
 import re
+import sys
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
+from functools import partial
+from typing import Any
 
 from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.errors import EnsembleError
@@ -19,18 +27,20 @@ from ensemblectl.saving.checking.isolation import Isolation, plan_isolation
 from ensemblectl.saving.errors import DependenceError, ReproductionError, SaveError, UnconvertedError
 from ensemblectl.saving.formats.stored import CAUSE_CHARACTERS
 from ensemblectl.saving.observing.predict import devices
+from ensemblectl.saving.observing.predict.programs import ImportedProgram, run_function
 from ensemblectl.saving.observing.predict.recording import Recording
-from ensemblectl.saving.observing.predict.reference import Reference
+from ensemblectl.saving.observing.predict.reference import ReferenceResults
 from ensemblectl.saving.observing.predict.varying import find_process_keys, find_varying_keys
 from ensemblectl.saving.observing.results import compute_results, have_same_results
+from ensemblectl.saving.observing.tracing import ProgramTrace, SampleBudget, trace_run
 from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.project.discovery import RELOADED, FoundModel, ModelFinder
 from ensemblectl.saving.project.messages import NO_MEMBER, BuildRequest
-from ensemblectl.saving.project.models.discovery import RELOADED, FoundModel, ModelFinder
-from ensemblectl.saving.project.models.recording import CallRecorder
 from ensemblectl.saving.project.survey import read_project_arguments
 from ensemblectl.saving.reading.definition import to_object_name
+from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.project import ImportedProject
-from ensemblectl.saving.reading.records.plain_results import Result
+from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.run import save_arguments
 from ensemblectl.saving.running.plain import PlainEnsemble
@@ -43,12 +53,14 @@ _MAX_ROUNDS = 5
 _NOT_NAMED = "--member does not name it"
 _FRAME = re.compile(r'^  File ".*$', re.MULTILINE)
 
+_MIB = 2**20
+
 
 @dataclass(frozen=True)
 class _CopyRun:
     """What the sample has shown in the stored copy."""
 
-    reference: Reference
+    reference: ReferenceResults
     rows: Sequence[int]
     """Those from which calls are planned."""
     models: Mapping[str, FoundModel]
@@ -146,7 +158,7 @@ def _record_copy(build: BuildRequest, finder: ModelFinder, progress: Progress) -
     """Like `_compare_copy`, for a function with side effects. This is the last run of each record."""
     arguments = read_project_arguments(build.request, build.survey.file_arguments, {})
     assert arguments.definition.combine is not None
-    recorder = CallRecorder(PlainEnsemble(arguments.definition), arguments.definition.combine, finder)
+    recorder = _CallRecorder(PlainEnsemble(arguments.definition), arguments.definition.combine, finder)
     reference = build.survey.reference
     pending = build.survey.ledger.select_rows(arguments.sample, range(len(reference.results)))
     reserved = devices.count_reserved_rows(len(pending))
@@ -177,7 +189,9 @@ def _record_copy(build: BuildRequest, finder: ModelFinder, progress: Progress) -
     return _CopyRun(reference, rows, models, recording)
 
 
-def _compare_result(reference: Reference, row: int, result: Result, finder: ModelFinder, position: int) -> Reference:
+def _compare_result(
+    reference: ReferenceResults, row: int, result: Result, finder: ModelFinder, position: int
+) -> ReferenceResults:
     """Return the reference with the parts that describe the process. `position` is that of the record in `data`."""
     expected = reference.results[row]
     reference = reference.add_varying(find_process_keys(expected, result, finder.root))
@@ -308,3 +322,72 @@ def _find_faulty_members(message: str, names: Iterable[str]) -> dict[str, str]:
         if subject:
             causes[name] = f"its member fails the check: {' '.join(cause.lstrip(':').split())[:CAUSE_CHARACTERS]}"
     return causes
+
+
+class _CallRecorder:
+    """Runs records, and traces the models that the finder has found so far. Their names are not yet known."""
+
+    def __init__(self, plain: PlainEnsemble, function: Callable[[Any], Any], finder: ModelFinder) -> None:
+        self.is_full = False
+        """Whether the traces have taken their time or their memory."""
+        self._plain = plain
+        self._finder = finder
+        self._program = ImportedProgram(function, (), widens_halves=False)
+        self._traces: list[ProgramTrace] = []
+        self._wrappers: set[str] = set()
+        """The keys of the models that are no longer traced, so that their inner networks are."""
+        self._budget = SampleBudget()
+        self._initial_peak_bytes = _read_peak_bytes()
+
+    def run_record(self, sample: Sample) -> Result:
+        """Return the result of one record.
+
+        Raises:
+            SaveError: The function fails.
+        """
+        for found in self._finder.list_found():
+            if _make_key(found) not in {*self._program.models, *self._wrappers}:
+                self._program.add_model(_make_key(found), found.model)
+        with self._finder.observe():
+            trace = trace_run(partial(run_function, self._plain, self._program), sample, watches_models=True)
+        self._traces.append(trace)
+        self._open_wrappers(trace)
+        self.is_full = self._budget.is_spent(len(self._traces), trace.size)
+        return trace.results[0]
+
+    def _open_wrappers(self, trace: ProgramTrace) -> None:
+        """Trace the inner networks of each model none of whose calls has fit. No record can run again for that."""
+        obstacles = {**trace.obstacles, **self._program.unsuitable}
+        for found in self._finder.list_found():
+            key = _make_key(found)
+            if key not in obstacles or not self._finder.has_inner_models(found):
+                continue
+            if not any(call.model == key for earlier in self._traces for call in earlier.calls):
+                self._finder.look_inside(found, obstacles[key])
+                self._wrappers.add(key)
+                self._program.remove_model(key)
+
+    def finish(self, models: Mapping[str, FoundModel]) -> Recording:
+        """Return the traces under the names of the models, and give each unsuitable model its obstacle."""
+        names = {_make_key(found): name for name, found in models.items()}
+        for key, cause in self._program.unsuitable.items():
+            found = models[names[key]]
+            found.obstacle = found.obstacle or cause
+        traces = []
+        for trace in self._traces:
+            calls = [replace(call, model=names[call.model]) for call in trace.calls]
+            obstacles = {names[key]: cause for key, cause in trace.obstacles.items()}
+            traces.append(replace(trace, calls=calls, obstacles=obstacles))
+        added_mib = (_read_peak_bytes() - self._initial_peak_bytes) // _MIB
+        return Recording(traces, memory_bytes=added_mib * _MIB)
+
+
+def _make_key(found: FoundModel) -> str:
+    return str(id(found))
+
+
+def _read_peak_bytes() -> int:
+    import resource  # Windows lacks it, but imports this package
+
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return peak if sys.platform == "darwin" else 1024 * peak

@@ -8,11 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.programs.functions.project.index import Entry
-from ensemblectl.saving.observing.predict.reference import Reference
+from ensemblectl.saving.observing.predict.reference import ReferenceResults
 from ensemblectl.saving.project.files.access import Accesses
-from ensemblectl.saving.reading.project import UsedPaths
-from ensemblectl.saving.reading.records.file_records import FileArguments
-from ensemblectl.saving.reading.variables import Variables
+from ensemblectl.saving.reading.file_records import FileArguments
+from ensemblectl.saving.reading.project import UsedPaths, Variables
 from ensemblectl.saving.running.ledger import RunLedger
 
 NO_MEMBER = "none"
@@ -52,7 +51,7 @@ class Survey:
 
     entry: Entry
     """That of the request, with the folders from which the user's own packages came."""
-    reference: Reference
+    reference: ReferenceResults
     file_arguments: FileArguments
     """Those that the function has accepted."""
     accesses: Accesses

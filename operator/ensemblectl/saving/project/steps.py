@@ -1,33 +1,124 @@
-"""Leads through the steps that save a project, in the caller's process."""
+"""Leads through the steps that save a project, in the caller's process.
+
+The project's code may print, exit or crash, so that process never imports it. It turns the arguments of `save` into a
+request with absolute paths, and passes that to a new process for each step.
+"""
 
 from __future__ import annotations
 
+import os
+import posixpath
 import shutil
 import sys
 import tempfile
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
-from ensemble_runtime.config.transforms.functions import LARGE_FILE_ROLES, PROJECT_ROLE
+from ensemble_runtime.config.transforms.functions import LARGE_FILE_ROLES, MULTIPART_TYPE, PROJECT_ROLE, AppOptions
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.programs.functions.project.index import Entry
 from ensemblectl.saving.checking.succession import read_spec
 from ensemblectl.saving.errors import DependenceError, ReproductionError, SaveError
-from ensemblectl.saving.observing.predict.reference import Reference
+from ensemblectl.saving.observing.predict.reference import ReferenceResults
 from ensemblectl.saving.observing.predict.varying import find_process_keys, find_varying_keys
 from ensemblectl.saving.observing.results import have_same_results
 from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.project.apps import read_bodies
 from ensemblectl.saving.project.build import build_project, describe_failure_with_members
-from ensemblectl.saving.project.messages import BuildRequest, Request, Survey
+from ensemblectl.saving.project.messages import NO_MEMBER, BuildRequest, Request, Survey
 from ensemblectl.saving.project.processes import run_step
 from ensemblectl.saving.project.storing import ProjectFiles, store_project
 from ensemblectl.saving.project.survey import survey_project
+from ensemblectl.saving.reading.data_files import DataFiles, read_data
+from ensemblectl.saving.reading.file_records import (
+    FileArguments,
+    describe_file_records,
+    list_sent_files,
+    locate_files,
+)
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.writing.folder import DRAFT_PREFIX
 from ensemblectl.saving.writing.settings.argument import read_argument
 
 
-def run_survey(request: Request, live: Reference | None = None) -> Survey:
+@dataclass(frozen=True)
+class Options:
+    """See `save`."""
+
+    include: Sequence[str]
+    exclude: Sequence[str]
+    batched: bool
+    verify: bool
+    explain: bool
+    manifest: Mapping[str, Any] | None
+
+
+def make_request(
+    destination: Path, root: Path, entry: Entry, data: Any, options: Options, members: Any = None
+) -> Request:
+    """Return a request whose paths are absolute, because its processes change their working directories.
+
+    Raises:
+        EnsembleError: `data` cannot be read, or `members` has the wrong type.
+    """
+    if isinstance(members, Mapping) and members:
+        raise SaveError("members: a project loads its own models; leave it out, or narrow them with a list of names")
+    files = DataFiles((), data)
+    if isinstance(data, str | os.PathLike):
+        path = Path(data).expanduser().absolute()
+        files = read_data(path, is_batched=options.batched) if entry.app is None else read_bodies(path, entry.app)
+    records, file_arguments = _locate_files(files, root, entry.app)
+    return Request(
+        destination=destination.absolute(),
+        root=root,
+        entry=entry,
+        data=records,
+        file_arguments=file_arguments,
+        data_files=list(map(_normalize, files.paths)),
+        sent_files=list(map(_normalize, list_sent_files(records))),
+        members=[NO_MEMBER] if members == {} else _to_list(members or ()),
+        include=[_read_pattern(pattern, root) for pattern in _to_list(options.include)],
+        exclude=[_read_pattern(pattern, root) for pattern in _to_list(options.exclude)],
+        batched=options.batched,
+        verify=options.verify,
+        explain=options.explain,
+        manifest=options.manifest,
+    )
+
+
+def _locate_files(files: DataFiles, root: Path, app: AppOptions | None) -> tuple[Any, FileArguments]:
+    """Return the records with a `Path` for each file, and the form in which the function gets those."""
+    if files.records is None:
+        records, arguments = describe_file_records(files.paths)
+        if app is not None and app.posts_json:
+            remedy = f"pass --header 'Content-Type: {MULTIPART_TYPE}' for the field `file`, or their own media type"
+            raise SaveError(f"data: got a folder of files, which JSON cannot hold; {remedy}")
+        is_upload = app is not None and app.content_type == MULTIPART_TYPE
+        return records, FileArguments() if is_upload else arguments
+    if app is not None and app.content_type != MULTIPART_TYPE:
+        return files.records, FileArguments()
+    folders = [Path.cwd(), root, *(path.parent for path in files.paths[:1])]
+    records, arguments = locate_files(files.records, folders)
+    return records, arguments if app is None else FileArguments()
+
+
+def _normalize(path: Path) -> Path:
+    return Path(posixpath.normpath(path))
+
+
+def _to_list(values: Any) -> list[str]:
+    return [os.fspath(values)] if isinstance(values, str | os.PathLike) else list(map(os.fspath, values))
+
+
+def _read_pattern(pattern: str, root: Path) -> str:
+    """Return a pattern within the project as a relative one, and any other as an absolute one."""
+    path = _normalize(root / Path(pattern.strip().replace("\\", "/")).expanduser())
+    return str(path.relative_to(root) if path.is_relative_to(root) else path)
+
+
+def run_survey(request: Request, live: ReferenceResults | None = None) -> Survey:
     """Run a project in its own folder. `live` has the results of its function in this process, which then count.
 
     Raises:
@@ -79,7 +170,7 @@ def _check_request(request: Request) -> None:
     read_argument(request.manifest)
 
 
-def _adopt_reference(survey: Survey, live: Reference, rows: Sequence[int] | None) -> Survey:
+def _adopt_reference(survey: Survey, live: ReferenceResults, rows: Sequence[int] | None) -> Survey:
     surveyed = live.results if rows is None else [live.results[row] for row in rows]
     pairs = list(zip(surveyed, survey.reference.results, strict=False))
     reference = replace(live, results=live.results[: len(pairs)]) if rows is None else live

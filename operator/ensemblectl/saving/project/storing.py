@@ -1,32 +1,55 @@
-"""Stores the project that a survey has observed."""
+"""Stores the project that a survey has observed, and describes for the report what it leaves out.
+
+A server has neither the user's folder nor their environment. So this chooses the `files` and the variables that the
+code needs, without any secret.
+"""
 
 from __future__ import annotations
 
 import os
+import posixpath
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
+from pathlib import Path, PurePath
 
 from ensemble_runtime.programs.functions.project.index import ProjectIndex
-from ensemblectl.saving.packing.distributions.installed import read_installation
+from ensemblectl.saving.packing.installed import read_installation
+from ensemblectl.saving.packing.variables import classify_variables, is_process_variable
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.apps import list_header_variables
-from ensemblectl.saving.project.files import summary
 from ensemblectl.saving.project.files.archive import ArchiveWriter, StoredProject
-from ensemblectl.saving.project.files.elsewhere import Elsewhere, Scope, find_elsewhere, list_named_repositories
-from ensemblectl.saving.project.files.environment import list_path_variables, select_locations, select_variables
+from ensemblectl.saving.project.files.elsewhere import (
+    HUB_REPOSITORY_PREFIX,
+    Elsewhere,
+    ProjectScope,
+    find_elsewhere,
+    list_named_repositories,
+)
 from ensemblectl.saving.project.files.in_place import InPlacePaths
+from ensemblectl.saving.project.files.rules import Reason
 from ensemblectl.saving.project.files.secret_files import remove_secret_files
-from ensemblectl.saving.project.files.selection import Patterns, Usage, select_files
+from ensemblectl.saving.project.files.selection import FileSelection, Patterns, Usage, select_files
 from ensemblectl.saving.project.files.texts import Mentions, read_text
 from ensemblectl.saving.project.messages import Request, Survey
-from ensemblectl.saving.reading.project import UsedPaths
-from ensemblectl.saving.reading.variables import Variables
+from ensemblectl.saving.reading.project import UsedPaths, Variables
 from ensemblectl.util.messages import format_names
 
 _WEB_FOLDERS = ("static", "staticfiles", "templates")
 """Frameworks read them by convention, so no code names them, and the sample requests none of their files."""
+
+# fmt: off
+_CACHE_VARIABLES = (
+    "XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_MODULES_CACHE", "TRANSFORMERS_CACHE",
+    "SENTENCE_TRANSFORMERS_HOME", "TORCH_HOME", "KERAS_HOME",
+)
+"""Libraries find their downloads by these, or else below HOME. The server must not have other values."""
+# fmt: on
+_LIBRARY_VARIABLES = ("KERAS_BACKEND", "TF_USE_LEGACY_KERAS", "TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD")
+
+_MAX_NAMED_FILES = 3
+"""The report only counts the files of a folder that has more."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +77,7 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
     accesses = survey.accesses
     patterns = Patterns(root, request.include, request.exclude)
     read = {*accesses.list_inputs(), *survey.sources}.difference(request.sent_files)
-    scope = Scope(root, accesses, request.sent_files, survey.started_ns)
+    scope = ProjectScope(root, accesses, request.sent_files, survey.started_ns)
     is_included = partial(patterns.matches, patterns=request.include)
     in_place = InPlacePaths(root, accesses, scope, is_included, has_repeated=not survey.ledger.has_outside_effects)
     paths = in_place.describe()
@@ -79,7 +102,7 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
     locations = select_locations(environment, roots, Path.home())
     others = {name: value for name, value in environment.items() if locations.get(name) is None}
     named = {*mentions.list_variables(others), *list_header_variables(request.entry.app)}
-    named |= list_path_variables(others, Path(survey.entry.working_folder), read)
+    named |= _list_path_variables(others, Path(survey.entry.working_folder), read)
     variables = select_variables(others, {*accesses.variables, *named, *dotenv}, roots)
     written_outside = filter(Path.is_absolute, map(Path, paths.written))  # a rehearsal writes these into its copy
     index = ProjectIndex(
@@ -93,7 +116,7 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
     contents = dict([*_list_texts(selection.stored), *_list_metadata(survey)])
     writer = ArchiveWriter(selection, contents | in_place.list_initial_contents(selection), earlier_large_files)
     stored = writer.write(index, archive, Progress())
-    lines = summary.describe_selection(selection, root, stored_outside)
+    lines = _describe_selection(selection, root, stored_outside)
     warnings = [f"the pattern '{pattern}' matches no file of the project" for pattern in selection.unmatched]
     if survey.rewritten:
         warnings.append(
@@ -133,3 +156,84 @@ def _list_metadata(survey: Survey) -> Iterator[tuple[Path, bytes]]:
             if text is not None and package.project is not None and path.is_relative_to(package.project):
                 folder = f"{name.replace('-', '_')}-{package.distribution.version}.dist-info"
                 yield import_path / folder / "METADATA", text.encode()
+
+
+def select_locations(
+    environment: Mapping[str, str], roots: Collection[PurePath], home: PurePath
+) -> dict[str, str | None]:
+    """Return `ProjectIndex.locations`: the variables that name a cache, or a folder above stored files.
+
+    Args:
+        roots: The stored folders and single files.
+    """
+    locations: dict[str, str | None] = dict.fromkeys(_CACHE_VARIABLES) | {"HOME": str(home)}
+    for name, value in sorted(environment.items()):
+        path = _to_path(value)
+        is_above_files = not home.is_relative_to(path) and any(path in root.parents for root in roots)
+        if name in _CACHE_VARIABLES:
+            locations[name] = str(path) if path.is_absolute() else None
+        elif is_above_files and not is_process_variable(name):
+            locations[name] = str(path)
+    return locations
+
+
+def select_variables(environment: Mapping[str, str], read: Collection[str], roots: Collection[PurePath]) -> Variables:
+    """Return the variables that the project's own code reads, and those that name its stored files."""
+    values = {}
+    for name, value in environment.items():
+        path = _to_path(value.removeprefix("file://"))
+        if name in read or name in _LIBRARY_VARIABLES or any(map(path.is_relative_to, roots)):
+            values[name] = value
+    variables = classify_variables(values)
+    if any(f"/{HUB_REPOSITORY_PREFIX}" in str(root) for root in roots):
+        return replace(variables, defaults={**variables.defaults, "HF_HUB_OFFLINE": "1"})
+    return variables
+
+
+def _list_path_variables(environment: Mapping[str, str], folder: PurePath, read: Collection[PurePath]) -> set[str]:
+    """Return the variables that lead from a folder to a file that was read, which a library may have found that way."""
+    used: set[PurePath] = set()
+    for file in read:
+        if file.suffix not in (".py", ".pyc"):
+            used.update(path for path in (file, *file.parents) if folder in path.parents)
+    return {name for name, value in environment.items() if folder / _to_path(value) in used}
+
+
+def _to_path(value: str) -> PurePath:
+    return PurePath(posixpath.normpath(value))
+
+
+def _describe_selection(selection: FileSelection, root: Path, elsewhere: Collection[Path]) -> list[str]:
+    """Return the lines of the report. `elsewhere` are the stored folders and single files outside of `root`."""
+    size = sum(selection.stored.values()) / 2**20
+    lines = [f"stored {len(selection.stored):,} files of the project ({size:,.1f} MiB)"]
+    if elsewhere:
+        lines.append(f"stored from elsewhere: {format_names(sorted(set(map(_name_origin, elsewhere))))}")
+    for reason in Reason:
+        names = list(_list_names(selection, reason, root))
+        if names:
+            lines.append(f"left out, {reason}: {format_names(names)}")
+    return lines
+
+
+def _name_origin(path: Path) -> str:
+    """A model of Hugging Face has several folders, and its name says more than they do."""
+    repositories = [part for part in path.parts if part.startswith(HUB_REPOSITORY_PREFIX)]
+    return repositories[0].removeprefix(HUB_REPOSITORY_PREFIX).replace("--", "/") if repositories else str(path)
+
+
+def _list_names(selection: FileSelection, reason: Reason, root: Path) -> Iterator[str]:
+    folders = [path for path, own in selection.left_out_folders.items() if own is reason]
+    names = ["__pycache__" if path.name == "__pycache__" else _shorten(path, root) for path in sorted(folders)]
+    yield from (f"{name}/" for name in dict.fromkeys(names))
+
+    files = sorted(path for path, own in selection.left_out.items() if own is reason)
+    counts = Counter(path.parent for path in files)
+    yield from (_shorten(path, root) for path in files if counts[path.parent] <= _MAX_NAMED_FILES)
+    for folder, count in counts.items():
+        if count > _MAX_NAMED_FILES:
+            yield f"{count:,} files in {_shorten(folder, root)}/"
+
+
+def _shorten(path: Path, root: Path) -> str:
+    return str(path.relative_to(root) if path.is_relative_to(root) else path)

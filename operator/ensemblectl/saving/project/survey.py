@@ -1,4 +1,8 @@
-"""Imports a project in its own folder, and runs the sample. It is a step of `processes`."""
+"""Imports a project in its own folder, and runs the sample. It is a step of `processes`.
+
+Only the project's own run shows which files and variables it needs, and what its results are. Python's audit events
+miss the writes of a compiled library or an open descriptor, so the files are also compared before and after.
+"""
 
 from __future__ import annotations
 
@@ -28,19 +32,20 @@ from ensemble_runtime.programs.functions.project.entry import (
 from ensemble_runtime.programs.functions.project.index import Entry
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
-from ensemblectl.saving.observing.predict.reference import Reference, repeat_records, run_first_pass, run_watched
+from ensemblectl.saving.observing.predict.reference import ReferenceResults, repeat_records, run_first_pass, run_watched
 from ensemblectl.saving.observing.results import compute_results, name_program
-from ensemblectl.saving.packing.distributions.installed import read_installation
+from ensemblectl.saving.packing.installed import read_installation
 from ensemblectl.saving.packing.user_code import is_user_module, is_user_source, select_installed
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.apps import check_header_variables, suggest_app
-from ensemblectl.saving.project.files.access import AccessRecorder
-from ensemblectl.saving.project.files.changes import FileChanges
+from ensemblectl.saving.project.files.access import Accesses, AccessRecorder
+from ensemblectl.saving.project.files.rules import is_log
 from ensemblectl.saving.project.messages import Request, Survey
-from ensemblectl.saving.reading.records.file_records import FileArguments
+from ensemblectl.saving.reading.file_records import FileArguments
 from ensemblectl.saving.running.ledger import RunLedger
 from ensemblectl.saving.running.plain import PlainEnsemble
 from ensemblectl.saving.running.repetition import RepetitionWatch
+from ensemblectl.saving.running.side_effects import SideEffectWatch
 
 _REPETITION_SECONDS = 2.0
 """`build` repeats all records anyway."""
@@ -48,6 +53,10 @@ _TASK_SECONDS = 2.0
 _MAX_ENDLESS_TASKS = 3
 _EXIT_SECONDS = 1.0
 _EXIT_HANDLER = "the project has an exit handler"
+
+_CLOCK_STEP_SECONDS = 0.02
+"""The kernel's clock for modification times advances in steps of up to half of this."""
+_SYSTEM_FOLDERS = ("/dev", "/proc", "/sys")
 
 
 def survey_project(request: Request) -> Survey:
@@ -67,7 +76,7 @@ def survey_project(request: Request) -> Survey:
         _import(request.entry, _CallCounter(recorder).cover_call)
     check_header_variables(request.entry.app)
     lifetime.find_files()
-    changes = FileChanges(recorder.accesses, request.ledger.watch)
+    changes = _FileChanges(recorder.accesses, request.ledger.watch)
     file_arguments, arguments = _choose_file_arguments(request, recorder)
     try:
         reference, rewritten = _run_sample(request, arguments, recorder, changes, lifetime, progress)
@@ -106,10 +115,10 @@ def _run_sample(
     request: Request,
     arguments: Arguments,
     recorder: AccessRecorder,
-    changes: FileChanges,
+    changes: _FileChanges,
     lifetime: Lifetime,
     progress: Progress,
-) -> tuple[Reference, list[str]]:
+) -> tuple[ReferenceResults, list[str]]:
     """Return the reference, and `Survey.rewritten`."""
     definition, ledger = arguments.definition, request.ledger
     sample = arguments.sample if request.surveyed_rows is None else arguments.sample.take(request.surveyed_rows)
@@ -131,7 +140,7 @@ def _run_sample(
     return reference, changes.list_rewritten_files()
 
 
-def _end_program(lifetime: Lifetime, recorder: AccessRecorder, changes: FileChanges, ledger: RunLedger) -> None:
+def _end_program(lifetime: Lifetime, recorder: AccessRecorder, changes: _FileChanges, ledger: RunLedger) -> None:
     """Stop the program as a server will, to see all that it writes."""
     exclusive_file = lifetime.find_exclusive_file()
     if exclusive_file is not None:
@@ -299,3 +308,42 @@ def _list_local_names(modules: set[str], entry: Entry) -> set[str]:
         if any(path.with_suffix(".py").is_file() or (path / "__init__.py").is_file() for path in sources):
             local.add(name)
     return local
+
+
+class _FileChanges:
+    """Compares the modification times of the files that the code names with the end of its import."""
+
+    def __init__(self, accesses: Accesses, watch: SideEffectWatch) -> None:
+        self._accesses = accesses
+        self._watch = watch
+        self._opened_by_import = set(accesses.written)
+        time.sleep(_CLOCK_STEP_SECONDS)
+        self._started_ns = time.time_ns()
+        time.sleep(_CLOCK_STEP_SECONDS)
+
+    def list_changed_files(self) -> list[Path]:
+        """Return those that have changed, without the caches of libraries."""
+        own = self._accesses.history.writes.keys()
+        return self._select_changed(self._list_unwritten() | self._opened_by_import | own)
+
+    def list_rewritten_files(self) -> list[str]:
+        """Return the files that a record may write and read again, although Python itself does not write them."""
+        accesses = self._accesses
+        changed = self._select_changed(self._list_unwritten() - accesses.databases)
+        removed = [Path(name) for name in accesses.removed - accesses.written]
+        rewritten = [path for path in (*changed, *removed) if not self._watch.is_temporary(path)]
+        return sorted(str(path) for path in rewritten if not is_log(Path(path.name)))
+
+    def _list_unwritten(self) -> set[str]:
+        accesses = self._accesses
+        return (accesses.read | accesses.passed | accesses.named) - accesses.written
+
+    def _select_changed(self, names: set[str]) -> list[Path]:
+        changed = []
+        for path in map(Path, sorted(names)):
+            is_system_file = any(map(path.is_relative_to, _SYSTEM_FOLDERS)) or "__pycache__" in path.parts
+            with suppress(OSError):
+                is_recent = self._started_ns <= path.stat().st_mtime_ns <= time.time_ns()
+                if is_recent and not is_system_file and self._watch.is_lasting_file(path):
+                    changed.append(path)
+        return changed

@@ -17,7 +17,7 @@ from ensemble_runtime.data.tables.value_types import Null, ValueType
 from ensemblectl.data.type_inference import ColumnTypeError, find_type_of_dtype, infer_type_of_values
 from ensemblectl.importing.authoring.columns import TypedColumn, declare_columns
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.reading.records.value_types import describe_values, identify_null, name_time_zone
+from ensemblectl.saving.reading.value_types import describe_values, identify_null, name_time_zone
 
 SPELLED_SUFFIX = "values"
 """Ends the name of a tensor with dates, timestamps and large integers."""

@@ -20,8 +20,8 @@ from ensemblectl.saving.errors import SaveError
 
 if TYPE_CHECKING:
     from ensemblectl.saving.reading.cpu_calls import CpuMode
+    from ensemblectl.saving.reading.plain_results import VaryingKeys
     from ensemblectl.saving.reading.project import ImportedProject
-    from ensemblectl.saving.reading.records.plain_results import VaryingKeys
 
 _KERAS_LIBRARIES = ("tf_keras", "keras")
 _BOOSTING_LIBRARIES = {"catboost", "lightgbm", "xgboost"}

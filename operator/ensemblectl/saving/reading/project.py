@@ -1,16 +1,45 @@
-"""Describes a project that this process has imported, for the later steps; see `saving.project`."""
+"""Describes what saved code needs from a server, and a project that this process has imported.
+
+`packing` finds the variables and the paths of live objects, and `saving.project` those of a project. The steps between
+them need both, so the types are here.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from ensemble_runtime.config.transforms.functions import MAX_PATHS, AppOptions
 from ensemble_runtime.programs.functions.layout import ModelIdentity
-from ensemblectl.saving.reading.records.plain_results import Result, VaryingKeys
-from ensemblectl.saving.reading.variables import Variables
+from ensemblectl.saving.reading.plain_results import Result, VaryingKeys
 from ensemblectl.util.messages import format_names
+
+_MAX_LISTED = 20
+
+
+@dataclass(frozen=True)
+class Variables:
+    """See `FunctionsOptions.variables` and `required_variables`."""
+
+    defaults: Mapping[str, str] = field(default_factory=dict)
+    required: tuple[str, ...] = ()
+
+    def dump_options(self) -> dict[str, Any]:
+        """Return the options of the transform."""
+        options = {"variables": dict(self.defaults), "requiredVariables": list(self.required)}
+        return {name: value for name, value in options.items() if value}
+
+    def describe(self) -> list[str]:
+        """Return the lines of the report."""
+        lines = []
+        if self.defaults:
+            lines.append(f"variables with a default in the manifest: {format_names(self.defaults, _MAX_LISTED)}")
+        if self.required:
+            names = format_names(self.required, _MAX_LISTED)
+            lines.append(f"variables that may be secret, and that the server's environment must have: {names}")
+        return lines
 
 
 @dataclass(frozen=True)

@@ -37,8 +37,7 @@ from ensemblectl.saving.reading.columns import (
     merge_shapes,
     to_typed_column,
 )
-from ensemblectl.saving.reading.records.examples import make_json_example
-from ensemblectl.saving.reading.records.value_types import find_common_suffix, identify_null
+from ensemblectl.saving.reading.value_types import find_common_suffix, identify_null, make_json_example
 
 UNLIMITED = 2**24
 """The largest length of a text or of an axis that a manifest can declare. `serving.maxBodyMib` is then the limit."""

@@ -17,7 +17,7 @@ from ensemble_runtime.checks.outputs import relative_difference
 from ensemble_runtime.programs.functions.layout import Form
 from ensemble_runtime.programs.functions.structures import find_form, to_array
 from ensemble_runtime.programs.transforms.base import Array
-from ensemblectl.saving.reading.records.plain_results import Result, is_json_result
+from ensemblectl.saving.reading.plain_results import Result, is_json_result
 from ensemblectl.saving.running.plain import Flat, Run
 
 

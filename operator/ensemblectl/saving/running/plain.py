@@ -21,7 +21,7 @@ from ensemble_runtime.programs.functions.tensors.calls import call_model
 from ensemble_runtime.programs.functions.tensors.values import has_names
 from ensemblectl.saving.errors import LastFunctionError, SaveError, TupleResultError, UnsendableError
 from ensemblectl.saving.reading.definition import Definition, Function, Kind, Model
-from ensemblectl.saving.reading.records.plain_results import Result
+from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.prober import Prober
 

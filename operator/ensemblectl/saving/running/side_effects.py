@@ -20,7 +20,7 @@ from types import FrameType
 from typing import Any
 
 from ensemble_runtime.programs.verification.clock import use_profile_function
-from ensemblectl.saving.packing.capture.audit import (
+from ensemblectl.saving.packing.audit import (
     is_import_frame,
     is_library_housekeeping,
     list_calling_frames,

@@ -74,7 +74,7 @@ def _may_branch_on_values(plain: PlainEnsemble, model: Model, layout: Value, row
     """Return whether other records' rows could change a network's branch, although no probe takes another one."""
     if model.kind is not Kind.TORCH or plain.definition.is_batched:  # a batched function shares its batch on purpose
         return False
-    from ensemblectl.saving.tensors.value_reads import ValueReads  # it imports torch
+    from ensemblectl.saving.tensors.torch_watches import ValueReads  # it imports torch
 
     reads = ValueReads()
 

@@ -1,4 +1,8 @@
-"""Declares the members' outputs, which share a tensor where they are alike, and the results that clients receive."""
+"""Declares the members' outputs, and the results that clients get.
+
+The declarations must hold for every run, and also for the probes. Members share a tensor where their outputs are alike.
+A result is a tensor if it always is one, and otherwise JSON.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,8 @@ from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.columns import find_datatype, merge_shapes
 from ensemblectl.saving.reading.definition import Kind, Model, make_unique
-from ensemblectl.saving.reading.sample import UNLIMITED
+from ensemblectl.saving.reading.plain_results import Result, is_json_result
+from ensemblectl.saving.reading.sample import TENSOR_NAME, UNLIMITED
 from ensemblectl.saving.running.plain import Flat
 from ensemblectl.saving.tensors.arguments import declare_serialized, name_leaves, round_up
 from ensemblectl.saving.tensors.row_sizes import Shape
@@ -26,9 +31,11 @@ from ensemblectl.saving.tensors.row_sizes import Shape
 _SUM_TOLERANCE = 1e-3
 _MIN_LENGTH = 1024
 
+_MAX_OUTPUTS = 64
+
 
 @dataclass(frozen=True)
-class MemberOutputs:
+class ObservedOutputs:
     """The outputs of one member in all runs."""
 
     model: Model
@@ -48,7 +55,7 @@ class MemberOutputs:
         return [flat.leaves[leaf][np.newaxis] if self.is_wrapped else flat.leaves[leaf] for flat in self.outputs]
 
 
-def declare_outputs(members: Sequence[MemberOutputs], *, is_shared: bool) -> tuple[list[TensorSpec], list[Value]]:
+def declare_outputs(members: Sequence[ObservedOutputs], *, is_shared: bool) -> tuple[list[TensorSpec], list[Value]]:
     """Return the ensemble's outputs, and the layout of each member's output.
 
     Args:
@@ -82,7 +89,7 @@ def declare_outputs(members: Sequence[MemberOutputs], *, is_shared: bool) -> tup
     return list(specs.values()), layouts
 
 
-def _declare_output(place: str, name: str, datatype: Datatype, member: MemberOutputs, leaf: int) -> TensorSpec:
+def _declare_output(place: str, name: str, datatype: Datatype, member: ObservedOutputs, leaf: int) -> TensorSpec:
     arrays = member.list_arrays(leaf)
     if member.outputs[0].structure.kind == "serialized":
         return declare_serialized(name, arrays)
@@ -98,7 +105,7 @@ def _declare_output(place: str, name: str, datatype: Datatype, member: MemberOut
     return TensorSpec(name=name, datatype=datatype, shape=shape, **fields)
 
 
-def _choose_output_limit(shape: tuple[int, ...], arrays: Sequence[Array], member: MemberOutputs) -> int:
+def _choose_output_limit(shape: tuple[int, ...], arrays: Sequence[Array], member: ObservedOutputs) -> int:
     """A length follows that of the input, apart from rounding, or else depends on the values."""
     variable = [axis + 1 for axis, size in enumerate(shape) if size == -1]
     longest = max(values.shape[axis] for values in arrays for axis in variable)
@@ -110,7 +117,7 @@ def _choose_output_limit(shape: tuple[int, ...], arrays: Sequence[Array], member
     return max(limit, scaled) if may_be_count else scaled
 
 
-def _measure_longest_output(shape: Shape, member: MemberOutputs, leaf: int) -> int:
+def _measure_longest_output(shape: Shape, member: ObservedOutputs, leaf: int) -> int:
     """An output may grow faster than its input, as it does if the network crops a fixed context."""
     if leaf >= len(member.longest_shapes):
         return 0
@@ -165,3 +172,66 @@ def are_distributions(rows: Array) -> bool:
     if rows.dtype.kind != "f" or rows.ndim != 2 or rows.shape[1] < 2:
         return False
     return bool((rows >= 0).all() and (abs(rows.sum(axis=1) - 1) < _SUM_TOLERANCE).all())
+
+
+def declare_results(results: Sequence[Result], varied: Sequence[Result]) -> list[ItemSpec]:
+    """Return the outputs of a request.
+
+    Args:
+        results: Those of the runs of the whole ensemble.
+        varied: Those for synthetic numbers. They only show which types and lengths can occur.
+    """
+    names = results[0].keys()
+    has_same_names = all(result.keys() == names for result in (*results, *varied))
+    can_be_outputs = 1 <= len(names) <= _MAX_OUTPUTS and all(map(TENSOR_NAME.fullmatch, names))
+    if not has_same_names or not can_be_outputs:
+        return [_declare_json(DEFAULT_RESULT)]
+
+    specs = []
+    for name in names:
+        spec = _declare_result(name, results)
+        widened = _declare_result(name, [*results, *varied])
+        is_unchanged = (spec.datatype, spec.shape, spec.encoding) == (widened.datatype, widened.shape, widened.encoding)
+        specs.append(spec if is_unchanged else widened)  # synthetic outputs need not be distributions
+    return specs
+
+
+def _declare_json(name: str) -> ItemSpec:
+    return ItemSpec(name=name, datatype=Datatype.BYTES, shape=(), max_bytes=UNLIMITED, encoding="JSON")
+
+
+def _needs_json(arrays: Sequence[Array]) -> bool:
+    """Return whether one tensor would change some of these values."""
+    has_some_scalars = len({array.ndim == 0 for array in arrays}) > 1
+    has_some_booleans = len({array.dtype.kind == "b" for array in arrays if array.size}) > 1
+    return has_some_scalars or has_some_booleans or any(map(is_json_result, arrays))
+
+
+def _declare_result(name: str, results: Sequence[Result]) -> ItemSpec:
+    arrays = [result[name] for result in results]
+    values = [result.parts[name] for result in results]
+    are_lists = all(isinstance(value, list) for value in values)
+    has_unknown_elements = are_lists and not any(array.size for array in arrays)
+    if has_unknown_elements or _needs_json(arrays):
+        return _declare_json(name)
+    try:
+        spec = declare_tensor_result(name, arrays)
+    except SaveError:  # they differ in their type or their axes
+        return _declare_json(name)
+
+    changes: dict[str, Any] = {}
+    if all(type(value) is int and value == 0 for value in values):  # Python's `max(0, x)` and `sum([])`
+        changes = {"datatype": Datatype.FP64}
+    elif are_lists and not spec.datatype.fractions:  # such as indices, of which another record has more
+        changes = {"shape": (-1, *spec.shape[1:]), "max_length": UNLIMITED}
+    return spec.model_copy(update=changes)
+
+
+def allow_any_count(result: ItemSpec) -> ItemSpec:
+    """Let a result have any number of entries. A detector may have found equally many in every record of the sample."""
+    has_classes = result.kind is not None
+    if not result.shape or has_classes or result.encoding is not None:
+        return result
+    has_batch_axis = result.shape[0] == 1 and len(result.shape) > 1
+    variable = (-1, -1) if has_batch_axis else (-1,)
+    return result.model_copy(update={"shape": (*variable, *result.shape[len(variable) :]), "max_length": UNLIMITED})

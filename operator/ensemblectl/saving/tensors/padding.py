@@ -25,7 +25,7 @@ def add_paddings(plain: PlainEnsemble, signature: Signature) -> Signature:
         return signature
     functions = []
     for index, function in enumerate(signature.layout.functions):
-        trial = _Trial(plain, signature, index)
+        trial = _PaddingProbe(plain, signature, index)
         checked = filter(None, (plain.prober.attempt(trial.check, padding) for padding in trial.list_candidates()))
         functions.append(function.model_copy(update={"padding": next(checked, None)}))
     return replace(signature, layout=signature.layout.model_copy(update={"functions": tuple(functions)}))
@@ -79,7 +79,7 @@ def _find_mask(
     return None
 
 
-class _Trial:
+class _PaddingProbe:
     """Pads some rows of one function, and compares the outputs of the members that get them."""
 
     def __init__(self, plain: PlainEnsemble, signature: Signature, function: int) -> None:

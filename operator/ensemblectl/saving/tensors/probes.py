@@ -24,11 +24,11 @@ from ensemble_runtime.programs.functions.layout import Form, Leaf, Record
 from ensemble_runtime.programs.functions.structures import to_array
 from ensemble_runtime.programs.functions.tensors.values import decode_leaf
 from ensemble_runtime.programs.transforms.base import Array
-from ensemblectl.saving.reading.records.plain_results import Result
-from ensemblectl.saving.reading.records.value_types import identify_null
+from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample, list_free_texts
+from ensemblectl.saving.reading.value_types import identify_null
 from ensemblectl.saving.running.plain import PlainEnsemble, Run, is_table
-from ensemblectl.saving.tensors.widening.variations import add_fractions, resize_lists, vary_results
+from ensemblectl.saving.tensors.variations import add_fractions, resize_lists, vary_results
 
 MAX_PROBED_COLUMNS = 32
 _VARIED_RUNS = 2

@@ -21,8 +21,8 @@ from ensemblectl.saving.formats.tabular import is_classifier
 from ensemblectl.saving.reading.definition import Model, is_proxy
 from ensemblectl.saving.reading.sample import encode_texts
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
-from ensemblectl.saving.tensors.outputs import MemberOutputs, are_distributions, declare_outputs
-from ensemblectl.saving.tensors.unbatched.arrangement import arrange_runs
+from ensemblectl.saving.tensors.arrangement import arrange_runs
+from ensemblectl.saving.tensors.outputs import ObservedOutputs, are_distributions, declare_outputs
 from ensemblectl.util.messages import format_names
 
 
@@ -44,13 +44,13 @@ class RuleSetup:
     logits: frozenset[str]
     """The user's names of the members whose outputs are logits."""
 
-    def compute_results(self, members: Sequence[MemberOutputs], outputs: Mapping[str, Flat]) -> dict[str, Array]:
+    def compute_results(self, members: Sequence[ObservedOutputs], outputs: Mapping[str, Flat]) -> dict[str, Array]:
         """Apply the rule to the outputs of one run, which are by the user's name of each member."""
         values = self.convert_outputs(members, outputs)
         combined = combine_outputs(self.outputs, self.combination, self.weights, values)
         return {spec.name: results for spec, results in zip(self.outputs, combined, strict=True)}
 
-    def convert_outputs(self, members: Sequence[MemberOutputs], outputs: Mapping[str, Flat]) -> list[Array]:
+    def convert_outputs(self, members: Sequence[ObservedOutputs], outputs: Mapping[str, Flat]) -> list[Array]:
         """Return each output as the members pass it to the rule, (members, rows, *shape)."""
         values = []
         for leaf, spec in enumerate(self.outputs):
@@ -80,7 +80,7 @@ def attach_rule(plain: PlainEnsemble, weighting: Weighting | None, runs: Sequenc
     return [replace(run, results=plain.combine(run.sample, run.outputs)) for run in runs]
 
 
-def _apply_rule(rule: RuleSetup, members: Sequence[MemberOutputs], outputs: Mapping[str, Flat]) -> Any:
+def _apply_rule(rule: RuleSetup, members: Sequence[ObservedOutputs], outputs: Mapping[str, Flat]) -> Any:
     """Return the rule's output for one run, in the structure of the first member's."""
     try:
         values = rule.convert_outputs(members, outputs)
@@ -126,7 +126,7 @@ def _read_weights(weights: Mapping[str, float] | Sequence[float], names: Sequenc
 
 
 def set_up_rule(
-    weighting: Weighting, members: Sequence[MemberOutputs], outputs: Sequence[TensorSpec], notes: list[str]
+    weighting: Weighting, members: Sequence[ObservedOutputs], outputs: Sequence[TensorSpec], notes: list[str]
 ) -> RuleSetup:
     """Decide whether the rule combines class probabilities, which allows a cascade, or plain values.
 
@@ -155,7 +155,7 @@ def set_up_rule(
 
 
 def _set_up_classes(
-    weighting: Weighting, members: Sequence[MemberOutputs], spec: TensorSpec, logits: frozenset[str]
+    weighting: Weighting, members: Sequence[ObservedOutputs], spec: TensorSpec, logits: frozenset[str]
 ) -> RuleSetup:
     kind = OutputKind.BINARY if spec.shape in ((), (1,), (2,)) else OutputKind.MULTI_CLASS
     classes = _list_classes([member.model for member in members])
@@ -176,7 +176,7 @@ def _set_up_values(weighting: Weighting, outputs: Sequence[TensorSpec]) -> RuleS
     return RuleSetup(combination, specs, weighting.weights, frozenset())
 
 
-def _has_probabilities(member: MemberOutputs) -> bool:
+def _has_probabilities(member: ObservedOutputs) -> bool:
     rows = np.concatenate(member.list_arrays(0))
     is_one_column = rows.size == len(rows)
     if not is_one_column:

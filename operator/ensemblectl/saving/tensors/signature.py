@@ -21,13 +21,11 @@ from ensemblectl.saving.tensors.arguments import (
     measure_length,
     stretch_rows,
 )
+from ensemblectl.saving.tensors.arrangement import arrange_runs
 from ensemblectl.saving.tensors.members import find_max_length, predict_tensors
-from ensemblectl.saving.tensors.outputs import MemberOutputs, declare_outputs
+from ensemblectl.saving.tensors.outputs import ObservedOutputs, allow_any_count, declare_outputs, declare_results
 from ensemblectl.saving.tensors.probes import Probes
 from ensemblectl.saving.tensors.row_sizes import Shape, drop_oversized_probes
-from ensemblectl.saving.tensors.unbatched.arrangement import arrange_runs
-from ensemblectl.saving.tensors.unbatched.limits import allow_any_count
-from ensemblectl.saving.tensors.widening.results import declare_results
 
 
 @dataclass(frozen=True)
@@ -45,7 +43,7 @@ class Signature:
     """The number of the first `runs` whose results are stored. The others only show which sizes vary."""
     rows: Sequence[Tensors]
     """The members' inputs in each run."""
-    members: Sequence[MemberOutputs]
+    members: Sequence[ObservedOutputs]
     truncated_inputs: set[str]
     """The inputs whose limit is the length at which their function truncates texts."""
     takes_batches: bool
@@ -100,10 +98,10 @@ class _Inputs:
 
     specs: Sequence[TensorSpec]
     growth: float | None = None
-    """See `MemberOutputs.growth`."""
+    """See `ObservedOutputs.growth`."""
     is_truncated: bool = False
     longest_shapes: Mapping[str, Sequence[Shape]] = field(default_factory=dict)
-    """By model; see `MemberOutputs.longest_shapes`."""
+    """By model; see `ObservedOutputs.longest_shapes`."""
 
 
 def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probes: Probes) -> Signature:
@@ -191,7 +189,7 @@ def _build_layout(
     plain: PlainEnsemble,
     record: Record,
     arguments: Sequence[Value],
-    members: Sequence[MemberOutputs],
+    members: Sequence[ObservedOutputs],
     outputs: Sequence[Value],
     packs_rows: bool,
 ) -> EnsembleLayout:

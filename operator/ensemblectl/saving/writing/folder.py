@@ -13,7 +13,7 @@ from pathlib import Path
 from ensemble_runtime.migrations.saved_folders import list_old_entries
 from ensemblectl.running.local.training.wheels import PACKAGES
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.packing.distributions.wheels import is_saved_wheel
+from ensemblectl.saving.packing.wheels import is_saved_wheel
 from ensemblectl.util.manifests.files import GENERATED
 
 MEMBERS = "members"

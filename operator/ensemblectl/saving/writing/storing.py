@@ -1,9 +1,16 @@
-"""Writes each member in the first format that reproduces its outputs in plain Python. A Python member always does."""
+"""Writes each member in the first format that reproduces its outputs in plain Python.
+
+Only some formats have engines, and an exporter may fail or hang on any model. The last resort for a live model is a
+Python member. A project already holds its models, so one that no format with engines reproduces within a limit on CPU
+time gets no member.
+"""
 
 from __future__ import annotations
 
+import math
 import shutil
-from collections.abc import Callable, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,17 +27,24 @@ from ensemble_runtime.programs.functions.predict.whole import stand_for_workers
 from ensemble_runtime.programs.transforms.base import Tensors
 from ensemble_runtime.programs.transforms.chain import count_rows
 from ensemble_runtime.programs.transforms.validation import conform_tensors
+from ensemblectl.saving.errors import UnconvertedError
 from ensemblectl.saving.formats import tabular
-from ensemblectl.saving.formats.causes import describe_failure
 from ensemblectl.saving.formats.onnx_files import write_keras
 from ensemblectl.saving.formats.sizes import list_other_sizes, run_examples
-from ensemblectl.saving.formats.stored import NOT_ACCELERATED, Example, StoredMember, Task, UnsuitableError
-from ensemblectl.saving.packing.capture.findings import Captures
+from ensemblectl.saving.formats.stored import (
+    NOT_ACCELERATED,
+    Example,
+    MemberTask,
+    StoredMember,
+    UnsuitableError,
+    describe_failure,
+)
+from ensemblectl.saving.packing.captures import Captures
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.reading.definition import Kind, Model
 from ensemblectl.saving.reading.gpu_state import read_tf32_flags
 from ensemblectl.saving.running.plain import PlainEnsemble
-from ensemblectl.saving.running.prober import Prober, silence_output
+from ensemblectl.saving.running.prober import Prober, call_with_limit, silence_output
 from ensemblectl.saving.tensors.padding import list_padded_rows
 from ensemblectl.saving.tensors.signature import Signature
 from ensemblectl.saving.writing.gpu_settings import choose_precision
@@ -52,6 +66,10 @@ _TORCH_SOURCE = """\
     has_autocast = {has_autocast!r}
 """
 
+MODEL_CPU_SECONDS = 60.0
+_SECONDS_PER_WEIGHT = 5e-7
+"""A large model gets further time, because writing and running it takes that."""
+
 
 def store_member(
     signature: Signature,
@@ -62,7 +80,7 @@ def store_member(
     captures: Captures,
     exports: dict[str, Any],
 ) -> StoredMember:
-    """Write one member into a folder. All its members get the same `exports`; see `Task.exports`.
+    """Write one member into a folder. All its members get the same `exports`; see `MemberTask.exports`.
 
     Raises:
         SaveError: It cannot even be pickled.
@@ -107,7 +125,7 @@ def _is_torch_code(model: Model) -> bool:
     return model.kind is Kind.TORCH or model.needed_mode is not None
 
 
-def _list_writers(task: Task) -> Iterable[Callable[[], StoredMember]]:
+def _list_writers(task: MemberTask) -> Iterable[Callable[[], StoredMember]]:
     if task.model.preprocess is not None:
         raise UnsuitableError("its preprocessing function runs in the member")
     if task.layout.is_serialized and task.value_read is not None:
@@ -140,7 +158,7 @@ def _remove(paths: Iterable[Path]) -> None:
 
 def _make_task(
     signature: Signature, outputs: Sequence[TensorSpec], index: int, folder: Path, prober: Prober, captures: Captures
-) -> Task:
+) -> MemberTask:
     member = signature.members[index]
     layout = signature.layout.members[index]
     specs = {spec.name: spec for spec in signature.inputs}
@@ -153,7 +171,7 @@ def _make_task(
             continue
         examples.append(Example(_conform(rows, inputs), [own[run] for own in arrays]))
     own_outputs = [by_name[name] for name in layout.output.tensors]
-    task = Task(member.model, layout, inputs, own_outputs, examples, folder, prober, captures)
+    task = MemberTask(member.model, layout, inputs, own_outputs, examples, folder, prober, captures)
     may_be_exported = member.model.is_network and member.model.preprocess is None and not layout.is_serialized
     return replace(task, examples=_choose_network_examples(task, signature)) if may_be_exported else task
 
@@ -162,7 +180,7 @@ def _conform(rows: Tensors, inputs: Sequence[TensorSpec]) -> Tensors:
     return conform_tensors("save", rows, map(ItemSpec.from_tensor, inputs), count_rows(rows))
 
 
-def _choose_network_examples(task: Task, signature: Signature) -> list[Example]:
+def _choose_network_examples(task: MemberTask, signature: Signature) -> list[Example]:
     """Return examples of all sizes. An export may have recorded a branch that only some sizes take."""
     by_shape = {tuple(values.shape for values in example.inputs.values()): example for example in task.examples}
     distinct = list(by_shape.values())
@@ -176,7 +194,7 @@ def _choose_network_examples(task: Task, signature: Signature) -> list[Example]:
     return chosen + run_examples(task, [*list_other_sizes(task, row), *padded])
 
 
-def _write_python_member(task: Task) -> StoredMember:
+def _write_python_member(task: MemberTask) -> StoredMember:
     model = task.model.unwrapped
     prelude = ""
     if task.model.kind is Kind.KERAS:
@@ -213,3 +231,58 @@ def _write_python_member(task: Task) -> StoredMember:
     if not is_torch:
         settings["device_kinds"] = (DeviceKind.CPU,)
     return StoredMember(path, fields, settings, acceleration=NOT_ACCELERATED)
+
+
+def convert_models(models: Sequence[Model], store: Callable[[int], StoredMember]) -> list[StoredMember]:
+    """Return the file of each model. `store` writes one by its position, or raises `UnsuitableError`.
+
+    The first model of each architecture comes before all others, because its folds would fail alike.
+
+    Raises:
+        UnconvertedError: Some models must run as they are, which changes the tensors of the others.
+    """
+    groups: dict[Hashable, list[int]] = defaultdict(list)
+    for index, model in enumerate(models):
+        groups[_describe_architecture(model)].append(index)
+
+    stored: dict[int, StoredMember] = {}
+    causes: dict[str, str] = {}
+    for indices in groups.values():
+        first = indices[0]
+        try:
+            stored[first] = _convert_model(models[first], partial(store, first))
+        except UnsuitableError as error:
+            causes |= {models[index].name: str(error) for index in indices}
+    if causes:
+        raise UnconvertedError(causes)
+
+    for index, model in enumerate(models):
+        try:
+            stored[index] = stored.get(index) or _convert_model(model, partial(store, index))
+        except UnsuitableError as error:
+            causes[model.name] = str(error)
+    if causes:
+        raise UnconvertedError(causes)
+    return [stored[index] for index in range(len(models))]
+
+
+def _convert_model(model: Model, store: Callable[[], StoredMember]) -> StoredMember:
+    weights = sum(map(math.prod, _list_weight_shapes(model)))
+    seconds = MODEL_CPU_SECONDS + _SECONDS_PER_WEIGHT * weights
+    try:
+        return call_with_limit(store, seconds)
+    except TimeoutError:
+        raise UnsuitableError(f"its conversion was stopped after {seconds:.0f} s of CPU time") from None
+
+
+def _list_weight_shapes(model: Model) -> list[tuple[int, ...]]:
+    if model.kind is Kind.TORCH:
+        return [tuple(weight.shape) for weight in model.original.parameters()]
+    return [tuple(weight.shape) for weight in model.original.weights] if model.kind is Kind.KERAS else []
+
+
+def _describe_architecture(model: Model) -> Hashable:
+    if not model.is_network:  # two pipelines may have nothing in common, and none is slow to convert
+        return model.name
+    layers = model.original.modules() if model.kind is Kind.TORCH else model.original._flatten_layers()
+    return *(type(layer).__name__ for layer in layers), *_list_weight_shapes(model)

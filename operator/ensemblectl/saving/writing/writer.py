@@ -1,33 +1,63 @@
-"""Writes the files of an observed ensemble."""
+"""Writes the files of an observed ensemble into its draft folder.
+
+A converted member equals its model only within its domain, and a sample never shows every record. So besides the
+members and the functions, the folder gets each member's domain, and the original models for the calls beyond it. The
+pickle of a `predict` and the files of a project hold those already.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import shutil
+import zipfile
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.checks.samples import Samples, write_samples
-from ensemble_runtime.config import Serving
-from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, ORIGINALS_ROLE
+from ensemble_runtime.config import ModelFormat, Serving
+from ensemble_runtime.config.explanation import find_obstacle
+from ensemble_runtime.config.model_description import FeatureUse
+from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
+from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, ORIGINALS_ROLE, PROJECT_ROLE
 from ensemble_runtime.data.tables.frames import has_pandas_values
-from ensemble_runtime.programs.functions.layout import CLASSES_KEY, EnsembleLayout, Form, Leaf, Structure, Value
-from ensemble_runtime.programs.functions.pickled.archive import write_archive
-from ensemblectl.saving.formats.domains import add_domain, needs_original
+from ensemble_runtime.programs.functions.layout import (
+    CLASSES_KEY,
+    EnsembleLayout,
+    Form,
+    Leaf,
+    MemberLayout,
+    OriginalLayout,
+    Structure,
+    Value,
+)
+from ensemble_runtime.programs.functions.pickled.archive import write_archive, write_entries
+from ensemble_runtime.server.explanations.background import choose_background_rows, encode_background
+from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.saving.observing.observation import Observation
-from ensemblectl.saving.packing.capture.findings import Captures
+from ensemblectl.saving.packing.captures import Captures
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.reading.definition import Definition, Model
+from ensemblectl.saving.reading.project import ImportedProject
+from ensemblectl.saving.reading.sample import encode_sample, take_sample
+from ensemblectl.saving.tensors.rules import RuleSetup
 from ensemblectl.saving.tensors.signature import Signature
-from ensemblectl.saving.writing.conversion import convert_models
-from ensemblectl.saving.writing.folder import FUNCTIONS, MANIFEST, MEMBERS, SAMPLES
+from ensemblectl.saving.writing.folder import (
+    BACKGROUND,
+    FUNCTIONS,
+    MANIFEST,
+    MEMBERS,
+    ORIGINALS,
+    PROJECT,
+    PROJECT_ARCHIVE,
+    SAMPLES,
+)
 from ensemblectl.saving.writing.manifest import build_spec, describe_file, format_manifest, hash_file
-from ensemblectl.saving.writing.originals import write_originals
-from ensemblectl.saving.writing.project_files import write_project_files
 from ensemblectl.saving.writing.samples import build_samples
-from ensemblectl.saving.writing.storing import store_member
+from ensemblectl.saving.writing.storing import convert_models, store_member
 from ensemblectl.util.manifests.files import read_manifest
 from ensemblectl.util.messages import format_names
 
@@ -78,7 +108,7 @@ class FolderWriter:
         files = {FUNCTIONS_ROLE: self._write_functions(members, warnings)} if self.signature.has_transform else {}
         definition = self.observation.plain.definition
         if definition.project is not None:
-            files |= write_project_files(definition.project, self.folder)
+            files |= _write_project_files(definition.project, self.folder)
         spec = build_spec(self.signature, self.observation.rule, members, files, self.folder)
         if not definition.allows_engines:
             spec["disableEngines"] = True
@@ -86,7 +116,7 @@ class FolderWriter:
             spec["transforms"][0]["options"] |= self._describe_program()
         originals = None
         if self._needs_originals(members):
-            originals = write_originals(self.folder, definition, spec["members"], self.captures.included, warnings)
+            originals = _write_originals(self.folder, definition, spec["members"], self.captures.included, warnings)
         if originals is not None:
             spec["transforms"][0]["files"][ORIGINALS_ROLE] = originals
         if explanation is not None:
@@ -131,12 +161,12 @@ class FolderWriter:
             return False
         has_fixed_sizes = all(model.is_bare_estimator for model in definition.models)
         takes_any_rows = definition.combine is not None and not self.signature.is_batched and not has_fixed_sizes
-        return takes_any_rows or any(map(needs_original, self.signature.layout.members, members))
+        return takes_any_rows or any(map(_needs_original, self.signature.layout.members, members))
 
     def _write_functions(self, members: Sequence[StoredMember], warnings: list[str]) -> dict[str, Any]:
         definition = self.observation.plain.definition
         layout = self._add_digests(members)
-        layout = layout.model_copy(update={"members": tuple(map(add_domain, layout.members, members))})
+        layout = layout.model_copy(update={"members": tuple(map(_add_domain, layout.members, members))})
         objects = {
             "preprocess": [each.function for each in definition.functions],
             definition.last_function: definition.combine,
@@ -180,3 +210,116 @@ class FolderWriter:
             planned = {call.model for call in layout.predict.calls} if self.observation.originals else ()
             changes["identities"] = {name: project.identities[name] for name in sorted(planned)}
         return layout.model_copy(update={"predict": layout.predict.model_copy(update=changes)})
+
+
+def _add_domain(member: MemberLayout, stored: StoredMember) -> MemberLayout:
+    """Return the layout with the ranges of its indices, and with the categories beyond which its library differs."""
+    changes = {"index_ranges": stored.index_ranges, "known_categories": _list_xgboost_categories(member, stored)}
+    return member.model_copy(update=changes)
+
+
+def _needs_original(member: MemberLayout, stored: StoredMember) -> bool:
+    """Return whether the file differs from its model beyond its domain. Any other runs in the model's own library."""
+    has_sparse_rows = any(leaf.form is Form.SPARSE for leaf in member.arguments.leaves)
+    is_export = stored.source["format"] == ModelFormat.ONNX
+    return is_export or has_sparse_rows or bool(_list_xgboost_categories(member, stored))
+
+
+def _list_xgboost_categories(member: MemberLayout, stored: StoredMember) -> dict[int, tuple[Any, ...]]:
+    """A member takes an unknown category for a missing value, as LightGBM does. XGBoost does not."""
+    has_xgboost = stored.source["format"] == ModelFormat.XGBOOST or "xgboost" in str(stored.source.get("trained_with"))
+    if not has_xgboost or not stored.features:
+        return {}
+    features = {feature.name: feature for feature in stored.features}
+    categories = {}
+    for position, column in enumerate(member.arguments.leaves[0].columns):
+        feature = features.get(str(column.name))
+        if column.dtype == "category" and feature is not None and feature.use is FeatureUse.CODE:
+            known = feature.categories or column.categories or ()
+            categories[position] = tuple(known)
+    return categories
+
+
+def _write_project_files(project: ImportedProject, folder: Path) -> dict[str, Any]:
+    """Return the entries of the transform's files by role. A large file is named after its digest, and stored once.
+
+    Raises:
+        SaveError: A file has changed since it was hashed.
+    """
+    (folder / PROJECT).mkdir(exist_ok=True)
+    entries = {}
+    for role, source in project.files.items():
+        path = folder / PROJECT / (PROJECT_ARCHIVE if role == PROJECT_ROLE else project.digests[role])
+        if not path.exists():
+            shutil.copyfile(source, path)
+        entries[role] = describe_file(path, folder)
+        if role != PROJECT_ROLE and entries[role]["sha256"] != project.digests[role]:
+            raise SaveError(f"{source} has changed during `save`; wait until it is written, and save again")
+    return entries
+
+
+def _pickle_originals(
+    folder: Path, models: Sequence[Model], digests: Mapping[str, dict[str, str]], captures: Captures
+) -> None:
+    """Write the file. `digests` are by the name of each model.
+
+    Raises:
+        SaveError: A model cannot be pickled.
+    """
+    with zipfile.ZipFile(folder / ORIGINALS, "w") as archive:
+        for index, model in enumerate(models):
+            objects = {"model": model.unwrapped}
+            if model.preprocess is not None:
+                objects["preprocess"] = model.preprocess
+            pickled = pickle_objects(f"member '{model.name}'", objects, [], captures=captures)
+            own_digests = digests.get(model.name, {})
+            layout = OriginalLayout(name=model.name, digests=own_digests, widens_halves=model.widens_halves)
+            write_entries(archive, f"{index}/", pickled.header, layout, pickled.content)
+
+
+def _write_originals(
+    folder: Path,
+    definition: Definition,
+    members: Sequence[Mapping[str, Any]],
+    included: Collection[str],
+    warnings: list[str],
+) -> dict[str, Any] | None:
+    """Return the entry of the file, or None. `members` are those of the manifest; see `Captures.included`.
+
+    Its packages are not pinned, so that exported networks still serve from an image without their library.
+    """
+    digests = {}
+    for model, member in zip(definition.models, members, strict=True):
+        digests[model.name] = {member["name"]: member["model"]["sha256"]}
+    captures = Captures(included)
+    try:
+        _pickle_originals(folder, definition.models, digests, captures)
+    except SaveError as error:
+        (folder / ORIGINALS).unlink()
+        warnings.append(
+            "a record whose rows do not fit the members' inputs will fail, and one beyond their domain may get "
+            f"another result; the cause: {error}"
+        )
+        return None
+    captures.check_credentials()
+    return describe_file(folder / ORIGINALS, folder)
+
+
+def write_background(
+    data: Any, signature: Signature, rule: RuleSetup | None, folder: Path, warnings: list[str]
+) -> dict[str, Any]:
+    """Write the background file, and return the manifest's field `explanation`.
+
+    Raises:
+        SaveError: The ensemble cannot be explained.
+    """
+    results = signature.results or map(ItemSpec.from_tensor, rule.outputs if rule else ())
+    obstacle = find_obstacle(ItemSignature(tuple(signature.record), tuple(results)))
+    if obstacle is not None:
+        raise SaveError(f"explain: {obstacle}; remove the argument")
+    # The sample that `save` runs prefers unusual records, and would distort the base value.
+    rows = choose_background_rows(len(data))
+    inputs = encode_sample(signature.layout.record, take_sample(data, rows))
+    (folder / BACKGROUND).write_bytes(encode_background(signature.record, inputs))
+    warnings.append(f"{BACKGROUND} holds {len(rows)} records of `data`; protect it accordingly")
+    return {"background": describe_file(folder / BACKGROUND, folder)}

@@ -27,7 +27,7 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.programs.functions.pickled.archive import read_archive
 from ensemble_runtime.programs.functions.pickled.member import SavedCallable
 from ensemblectl.saving.checking import remedies
-from ensemblectl.saving.checking.check import VerificationError
+from ensemblectl.saving.checking.check import ServerCheckError
 from ensemblectl.saving.errors import SaveError
 from support.saving import read_spec
 
@@ -231,7 +231,7 @@ def test_files_are_reported_except_those_of_the_records(tmp_path):
 
 def test_failed_verification_names_the_file_and_the_remedy(tmp_path, monkeypatch):
     def fail(*_):
-        raise VerificationError("no start")
+        raise ServerCheckError("no start")
 
     monkeypatch.setattr(remedies, "verify_in_new_process", fail)
     monkeypatch.chdir(tmp_path)

@@ -25,8 +25,8 @@ from ensemblectl.running.local.training.wheels import find_wheels
 from ensemblectl.saving.checking import remedies
 from ensemblectl.saving.checking.check import ServerCheck
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.packing.distributions import wheels
-from ensemblectl.saving.packing.distributions.installed import list_image_packages
+from ensemblectl.saving.packing import wheels
+from ensemblectl.saving.packing.installed import list_image_packages
 from ensemblectl.util.manifests.files import read_manifest
 from support.saving import read_spec
 

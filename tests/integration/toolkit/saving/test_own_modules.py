@@ -17,7 +17,7 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.programs.functions.pickled.archive import read_archive
 from ensemblectl.saving.checking import remedies
 from ensemblectl.saving.checking.check import ServerCheck
-from ensemblectl.saving.formats import guards
+from ensemblectl.saving.formats import sizes
 
 RECORDS = [{"x": row} for row in np.random.default_rng(0).normal(0, 3, (4, 4)).astype(np.float32)]
 
@@ -237,7 +237,7 @@ def test_guard_against_sizes_that_the_module_rejects_keeps_the_export(tmp_path):
 
 
 def test_branch_on_a_batch_that_is_too_large_to_check_rejects_the_export(tmp_path, monkeypatch):
-    monkeypatch.setattr(guards, "MAX_CHECKED_BYTES", 2**12)
+    monkeypatch.setattr(sizes, "MAX_CHECKED_BYTES", 2**12)
     report = save(tmp_path, Branching(lambda rows, _: rows > 40).eval(), data=make_signals(160))
     assert [warning for warning in report.warnings if "too large to check" in warning]
 

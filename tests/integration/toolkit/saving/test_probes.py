@@ -24,7 +24,7 @@ from ensemble_runtime.programs.functions.inputs.record_arguments import Items
 from ensemble_runtime.programs.functions.layout import EnsembleLayout
 from ensemble_runtime.programs.functions.pickled.archive import read_archive
 from ensemblectl.saving.checking import remedies
-from ensemblectl.saving.checking.check import VerificationError
+from ensemblectl.saving.checking.check import ServerCheckError
 from ensemblectl.saving.running import prober
 from support.saving import read_spec
 
@@ -142,7 +142,7 @@ def test_synthetic_record_that_the_server_does_not_reproduce_is_a_warning(tmp_pa
 @pytest.mark.parametrize("records", [[0], [1, 3], []], ids=["real", "both", "no start"])
 def test_failure_on_a_record_of_data_remains_an_error(tmp_path, monkeypatch, records):
     def fail(*_):
-        raise VerificationError("differs", records)
+        raise ServerCheckError("differs", records)
 
     monkeypatch.setattr(remedies, "verify_in_new_process", fail)
     with pytest.raises(EnsembleError, match="differs"):

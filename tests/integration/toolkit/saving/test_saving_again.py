@@ -17,9 +17,8 @@ from ensemble_runtime.config.calibration import Calibration, TensorRange
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.importing.authoring.manifest import build_document
 from ensemblectl.saving.writing import writer
-from ensemblectl.saving.writing.settings.earlier import Earlier
 from ensemblectl.saving.writing.settings.edits import to_tree
-from ensemblectl.saving.writing.settings.merge import merge_settings
+from ensemblectl.saving.writing.settings.merge import Earlier, merge_settings
 from support.saving import read_spec
 
 DATA = pd.DataFrame(np.random.default_rng(0).random((30, 2)), columns=["a", "b"]).assign(count=np.arange(30))

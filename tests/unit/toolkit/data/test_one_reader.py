@@ -27,7 +27,7 @@ from ensemblectl.checking.verify.references.user_files import read_user_rows
 from ensemblectl.data.files import TextFormat, find_sources, read_selected, read_typed_rows
 from ensemblectl.data.function_records import read_records
 from ensemblectl.data.sources import Source, read_batches, resolve_schema
-from ensemblectl.saving.reading.records.data_files import read_data
+from ensemblectl.saving.reading.data_files import read_data
 
 RECORDS = [
     {"town": "Köln, Süd", "postcode": "01234", "rooms": 3, "price": 1234.5, "day": "2024-03-01"},

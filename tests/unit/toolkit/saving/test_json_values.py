@@ -20,8 +20,8 @@ from ensemble_runtime.data.tables.value_types import load_value
 from ensemble_runtime.programs.functions.inputs.record_arguments import Items
 from ensemble_runtime.programs.functions.layout import Record
 from ensemblectl.checking.verify.stored.saved import judge_flips
-from ensemblectl.saving.reading.records.value_types import describe_values
 from ensemblectl.saving.reading.sample import encode_sample, read_sample
+from ensemblectl.saving.reading.value_types import describe_values
 from support.drawn_records import DTYPES, describe, draw_frame, draw_structure, to_json
 
 

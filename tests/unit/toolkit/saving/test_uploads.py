@@ -12,7 +12,7 @@ from ensemble_runtime.programs.functions.inputs.uploads import TemporaryFiles
 from ensemble_runtime.programs.functions.results.http_errors import read_returned_status
 from ensemble_runtime.programs.functions.results.writer import ResultDumper, ResultTooLargeError
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.reading.records.value_types import describe_values
+from ensemblectl.saving.reading.value_types import describe_values
 
 JPEG = b"\xff\xd8\xff\xe0"
 ZIP = b"PK\x03\x04"

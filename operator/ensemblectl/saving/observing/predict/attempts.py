@@ -26,12 +26,12 @@ from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
 from ensemblectl.saving.observing.predict.planning import PlannedMember, plan_members, plan_placeholder
 from ensemblectl.saving.observing.predict.programs import ImportedProgram, ProgramCopy
 from ensemblectl.saving.observing.predict.recording import Recording, begin_recording, mask_varying
-from ensemblectl.saving.observing.predict.reference import Reference, run_reference
+from ensemblectl.saving.observing.predict.reference import ReferenceResults, run_reference
 from ensemblectl.saving.observing.results import compare_results
-from ensemblectl.saving.observing.tracing import Trace
-from ensemblectl.saving.packing.capture.outside import record_opened_files
+from ensemblectl.saving.observing.tracing import ProgramTrace
+from ensemblectl.saving.packing.outside import record_opened_files
 from ensemblectl.saving.reading.definition import Definition, Kind, Model, read_models
-from ensemblectl.saving.reading.records.plain_results import Result
+from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.running.user_state import preserve_user_state
 from ensemblectl.util.messages import format_names
 
@@ -43,7 +43,7 @@ def observe_predict(
     workspace: Workspace,
     definition: Definition,
     cleanup: ExitStack,
-    reference: Reference | None = None,
+    reference: ReferenceResults | None = None,
     recording: Recording | None = None,
 ) -> Observation:
     """Return the plan of a function. `cleanup` restores the user's objects, once they have been written.
@@ -127,9 +127,9 @@ def _explain_whole_function(definition: Definition, use: GpuUse | None) -> str |
     return devices.explain_own_gpu_work(use)
 
 
-def _provide_reference(workspace: Workspace, definition: Definition) -> Reference:
+def _provide_reference(workspace: Workspace, definition: Definition) -> ReferenceResults:
     if definition.project is not None:
-        return Reference(definition.project.results, definition.project.varying)
+        return ReferenceResults(definition.project.results, definition.project.varying)
     with record_opened_files(workspace.captures.files):
         return run_reference(definition, workspace.sample, workspace.progress, workspace.ledger)
 
@@ -190,7 +190,7 @@ def _describe_varying(definition: Definition) -> Iterator[str]:
 
 
 def _plan_members(
-    base: Definition, program: ProgramCopy, traces: Sequence[Trace], obstacles: Mapping[str, str]
+    base: Definition, program: ProgramCopy, traces: Sequence[ProgramTrace], obstacles: Mapping[str, str]
 ) -> list[PlannedMember]:
     if not program.models:
         return [plan_placeholder(_name_placeholder(base), len(traces))]

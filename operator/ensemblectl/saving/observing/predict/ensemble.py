@@ -12,9 +12,9 @@ from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.predict.planning import Exchange, PlannedMember
 from ensemblectl.saving.observing.predict.programs import ProgramCopy, TracedFunction
 from ensemblectl.saving.observing.results import compute_results
-from ensemblectl.saving.observing.tracing import Tracer
+from ensemblectl.saving.observing.tracing import CallTracer
 from ensemblectl.saving.reading.definition import Definition, Function
-from ensemblectl.saving.reading.records.plain_results import Result
+from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.equality import is_same_value
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
@@ -79,7 +79,7 @@ class PredictEnsemble(PlainEnsemble):
     def _trace(
         self, sample: Sample, rows: Sequence[int] | None, before_call: Callable[[Sequence[Any]], None] | None
     ) -> Run:
-        tracer = Tracer()
+        tracer = CallTracer()
         results = compute_results(self, TracedFunction(self.program, tracer, before_call).call, sample, rows)
         return self.build_run(sample, [member.pattern.select(tracer.calls) for member in self._members], results)
 

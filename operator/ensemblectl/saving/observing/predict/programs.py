@@ -22,11 +22,11 @@ from ensemble_runtime.programs.functions.predict.methods import CALL, ROUTED_MET
 from ensemble_runtime.programs.functions.predict.state import ModelState
 from ensemble_runtime.programs.functions.structures import flatten_arguments, flatten_output, to_array
 from ensemblectl.saving.observing.results import compute_results
-from ensemblectl.saving.observing.tracing import TracedCall, Tracer
-from ensemblectl.saving.packing.capture.findings import Captures
+from ensemblectl.saving.observing.tracing import CallTracer, TracedCall
+from ensemblectl.saving.packing.captures import Captures
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.reading.definition import Model
-from ensemblectl.saving.reading.records.plain_results import Result
+from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, copy_leaf
 
@@ -130,7 +130,7 @@ class TracedFunction:
     """Runs the function on the own methods, and passes the outermost calls of its models to a tracer."""
 
     def __init__(
-        self, program: ProgramCopy, tracer: Tracer, before_call: Callable[[Sequence[Any]], None] | None = None
+        self, program: ProgramCopy, tracer: CallTracer, before_call: Callable[[Sequence[Any]], None] | None = None
     ) -> None:
         """`before_call` gets the arrays of each call."""
         self._program = program
@@ -210,6 +210,6 @@ def _copy_output(output: Any) -> Flat:
     return Flat(structure, [to_array(leaf).copy() for leaf in leaves])
 
 
-def run_function(plain: PlainEnsemble, program: ProgramCopy, sample: Sample, tracer: Tracer) -> list[Result]:
+def run_function(plain: PlainEnsemble, program: ProgramCopy, sample: Sample, tracer: CallTracer) -> list[Result]:
     """With its first two arguments, this is the `Program` of a `predict` or an app."""
     return compute_results(plain, TracedFunction(program, tracer).call, sample)

@@ -18,9 +18,9 @@ from ensemblectl.saving.observing.observation import Workspace
 from ensemblectl.saving.observing.predict import devices
 from ensemblectl.saving.observing.predict.programs import ProgramCopy, run_function
 from ensemblectl.saving.observing.predict.varying import find_varying_keys
-from ensemblectl.saving.observing.tracing import Trace, trace_sample
+from ensemblectl.saving.observing.tracing import ProgramTrace, trace_sample
 from ensemblectl.saving.reading.definition import Definition
-from ensemblectl.saving.reading.records.plain_results import Result
+from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.running.plain import PlainEnsemble
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 class Recording:
     """Holds what the runs after the reference have shown. A project with side effects brings a complete one."""
 
-    traces: list[Trace] = field(default_factory=list)
+    traces: list[ProgramTrace] = field(default_factory=list)
     """For the first records of the sample. They are kept only for a function with side effects."""
     error: SaveError | None = None
     """Set if a record of such a function has failed."""
@@ -39,7 +39,9 @@ class Recording:
     memory_bytes: int = 0
     """See `RecordCosts.memory_bytes`."""
 
-    def provide_traces(self, workspace: Workspace, base: Definition, program: ProgramCopy, count: int) -> list[Trace]:
+    def provide_traces(
+        self, workspace: Workspace, base: Definition, program: ProgramCopy, count: int
+    ) -> list[ProgramTrace]:
         """Return the traces of up to so many records, with the calls of a program's models.
 
         Raises:
@@ -57,7 +59,7 @@ class Recording:
         suitable = program.models.keys() - program.unsuitable.keys()
         return [_select_models(trace, suitable) for trace in self.traces]
 
-    def measure_costs(self, traces: Sequence[Trace], members: int) -> RecordCosts:
+    def measure_costs(self, traces: Sequence[ProgramTrace], members: int) -> RecordCosts:
         """Return the costs of a record, given the traces with the calls that its members compute."""
         seconds = statistics.median(trace.own_seconds for trace in traces)
         rows = sum(call.arguments.rows for trace in traces for call in trace.calls)
@@ -89,8 +91,8 @@ def begin_recording(workspace: Workspace, definition: Definition, count: int) ->
 
 
 def mask_varying(
-    base: Definition, expected: Sequence[Result], traces: Sequence[Trace]
-) -> tuple[Definition, list[Result], list[Trace]]:
+    base: Definition, expected: Sequence[Result], traces: Sequence[ProgramTrace]
+) -> tuple[Definition, list[Result], list[ProgramTrace]]:
     """Mask what differs between the reference and the traces, which are the only repetition of some functions."""
     keys = set(base.varying)
     for result, trace in zip(expected, traces, strict=False):
@@ -100,7 +102,7 @@ def mask_varying(
     return replace(base, varying=varying), [result.mask(varying) for result in expected], masked_traces
 
 
-def _trace_sample(workspace: Workspace, base: Definition, program: ProgramCopy, count: int) -> list[Trace]:
+def _trace_sample(workspace: Workspace, base: Definition, program: ProgramCopy, count: int) -> list[ProgramTrace]:
     function = partial(run_function, PlainEnsemble(base), program)
     watched_runs = count if workspace.ledger.has_side_effects else 0
     try:
@@ -111,7 +113,7 @@ def _trace_sample(workspace: Workspace, base: Definition, program: ProgramCopy, 
         raise SaveError(f"from its pickle, {error}" if base.project is None else str(error)) from error
 
 
-def _select_models(trace: Trace, models: Collection[str]) -> Trace:
+def _select_models(trace: ProgramTrace, models: Collection[str]) -> ProgramTrace:
     calls = [call for call in trace.calls if call.model in models]
     obstacles = {name: cause for name, cause in trace.obstacles.items() if name in models}
     return replace(trace, calls=calls, obstacles=obstacles)

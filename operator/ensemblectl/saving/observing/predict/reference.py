@@ -13,7 +13,7 @@ from ensemblectl.saving.observing.results import compute_results, have_same_resu
 from ensemblectl.saving.observing.tracing import SampleBudget
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import Definition
-from ensemblectl.saving.reading.records.plain_results import Result, VaryingKeys
+from ensemblectl.saving.reading.plain_results import Result, VaryingKeys
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.ledger import RunLedger
 from ensemblectl.saving.running.plain import PlainEnsemble
@@ -26,22 +26,22 @@ _SLOW_RUNS = 3
 
 
 @dataclass(frozen=True)
-class Reference:
+class ReferenceResults:
     """The results of the first records of the sample."""
 
     results: Sequence[Result]
     varying: VaryingKeys = ()
 
-    def add_varying(self, keys: Iterable[tuple[str, ...]]) -> Reference:
+    def add_varying(self, keys: Iterable[tuple[str, ...]]) -> ReferenceResults:
         """Return the reference with further parts that are not compared."""
         return replace(self, varying=tuple(sorted({*self.varying, *keys})))
 
-    def without_objects(self) -> Reference:
+    def without_objects(self) -> ReferenceResults:
         """Return a reference that a process without the user's classes can unpickle."""
         return replace(self, results=[result.without_objects() for result in self.results])
 
 
-def run_reference(definition: Definition, sample: Sample, progress: Progress, ledger: RunLedger) -> Reference:
+def run_reference(definition: Definition, sample: Sample, progress: Progress, ledger: RunLedger) -> ReferenceResults:
     """Return the results of the user's own function and objects, some of which are repeated.
 
     Raises:
@@ -66,12 +66,12 @@ def run_watched(definition: Definition, function: Callable[[Any], Any], sample: 
 
 def run_first_pass(
     definition: Definition, sample: Sample, progress: Progress, ledger: RunLedger, watch: RepetitionWatch
-) -> Reference:
+) -> ReferenceResults:
     """Run each of the first records once; see `run_reference`."""
     assert definition.combine is not None
     count = min(len(sample.records), _MAX_RECORDS)
     results: list[Result] = []
-    reference = Reference(results)
+    reference = ReferenceResults(results)
     budget = SampleBudget()
     for row in range(count):
         progress.show(f"running plain Python: {row:,} of {count:,} records")
@@ -91,11 +91,11 @@ def run_first_pass(
 def repeat_records(
     definition: Definition,
     sample: Sample,
-    reference: Reference,
+    reference: ReferenceResults,
     ledger: RunLedger,
     watch: RepetitionWatch,
     seconds: float = REPETITION_SECONDS,
-) -> Reference:
+) -> ReferenceResults:
     """Return the reference with the parts that change between two runs of a record, and enter state and randomness."""
     repetition = _Repetition(definition, sample, reference)
     count = len(reference.results)
@@ -114,7 +114,7 @@ def repeat_records(
 class _Repetition:
     """Runs records of the reference again."""
 
-    def __init__(self, definition: Definition, sample: Sample, reference: Reference) -> None:
+    def __init__(self, definition: Definition, sample: Sample, reference: ReferenceResults) -> None:
         assert definition.combine is not None
         self.reference = reference
         self._sample = sample

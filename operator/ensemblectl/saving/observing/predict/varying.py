@@ -22,7 +22,7 @@ from ensemble_runtime.checks import tolerances
 from ensemble_runtime.checks.comparators import are_values_close
 from ensemble_runtime.checks.json_leaves import list_json_leaves
 from ensemblectl.saving.packing.user_code import is_user_source
-from ensemblectl.saving.reading.records.plain_results import Result, is_json_result
+from ensemblectl.saving.reading.plain_results import Result, is_json_result
 
 Keys = tuple[str, ...]
 

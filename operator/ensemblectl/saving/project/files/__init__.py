@@ -2,6 +2,6 @@
 
 - `access` observes the paths that the code uses, and `elsewhere` derives what it needs outside of its folder.
 - `selection` walks these folders, and applies the user's patterns and the default `rules`.
-- `texts` finds what the code names, `secret_files` keeps secrets out, and `environment` chooses the variables.
-- `archive` writes the result, and `summary` describes it.
+- `texts` finds what the code names, and `secret_files` keeps secrets out.
+- `archive` writes the result.
 """

@@ -16,7 +16,7 @@ from ensemble_runtime.config.transforms.functions import LARGE_FILE_ROLES, PROJE
 from ensemble_runtime.programs.functions.project.index import INDEX_ENTRY, ProjectFile, ProjectIndex, relocate_paths
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.files.rules import Reason
-from ensemblectl.saving.project.files.selection import Selection
+from ensemblectl.saving.project.files.selection import FileSelection
 
 _LARGE_BYTES = 2**20
 _ALWAYS_LARGE_BYTES = 4 * _LARGE_BYTES
@@ -50,7 +50,7 @@ class StoredProject:
 class ArchiveWriter:
     """Stores the selected files."""
 
-    selection: Selection
+    selection: FileSelection
     contents: Mapping[Path, bytes]
     """Those of the texts, and of the files that exist only in the copy."""
     earlier_large_files: int | None

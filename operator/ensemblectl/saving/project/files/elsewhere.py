@@ -42,7 +42,7 @@ class Elsewhere:
 
 
 def find_elsewhere(
-    scope: Scope, accesses: Accesses, packages: Collection[Path], is_used_in_place: Callable[[Path], bool]
+    scope: ProjectScope, accesses: Accesses, packages: Collection[Path], is_used_in_place: Callable[[Path], bool]
 ) -> Elsewhere:
     """Return what is stored beside the project's folder.
 
@@ -80,7 +80,7 @@ def _is_foreign_credential(path: Path) -> bool:
     return is_credential(Path(*path.parts[-3:])) and not path.name.startswith(".env")
 
 
-class Scope:
+class ProjectScope:
     """Decides which paths may come along."""
 
     def __init__(self, root: Path, accesses: Accesses, ignored: Collection[Path], started_ns: int) -> None:

@@ -11,11 +11,10 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from ensemblectl.saving.packing.capture.outside import is_cache_file
-from ensemblectl.saving.project.files.access import Accesses
-from ensemblectl.saving.project.files.elsewhere import Scope
-from ensemblectl.saving.project.files.history import IMPORT
-from ensemblectl.saving.project.files.selection import Selection
+from ensemblectl.saving.packing.outside import is_cache_file
+from ensemblectl.saving.project.files.access import IMPORT, Accesses
+from ensemblectl.saving.project.files.elsewhere import ProjectScope
+from ensemblectl.saving.project.files.selection import FileSelection
 from ensemblectl.saving.reading.project import UsedPaths
 
 _DATABASE_HEADER = b"SQLite format 3\0"
@@ -26,7 +25,13 @@ class InPlacePaths:
     """The decisions for one survey."""
 
     def __init__(
-        self, root: Path, accesses: Accesses, scope: Scope, is_included: Callable[[Path], bool], *, has_repeated: bool
+        self,
+        root: Path,
+        accesses: Accesses,
+        scope: ProjectScope,
+        is_included: Callable[[Path], bool],
+        *,
+        has_repeated: bool,
     ) -> None:
         """`has_repeated` is whether the survey has run some records twice."""
         self._root = root
@@ -50,7 +55,7 @@ class InPlacePaths:
         """Return whether a path is outside of the project, and must not be stored."""
         return not self._outside.isdisjoint((path, *path.parents))
 
-    def remove_from(self, selection: Selection) -> None:
+    def remove_from(self, selection: FileSelection) -> None:
         """Drop these paths, and the files that the sample has created: a server begins without them, as it did."""
         outputs = {path for path in self.written_files if self._is_output(path)}
         for decisions in (selection.stored, selection.left_out, selection.listings):
@@ -68,7 +73,7 @@ class InPlacePaths:
         """Return the files that a record reads and then overwrites, so that two records must not run at once."""
         return self.written_files.intersection(map(Path, self._history.updated))
 
-    def list_initial_contents(self, selection: Selection) -> dict[Path, bytes]:
+    def list_initial_contents(self, selection: FileSelection) -> dict[Path, bytes]:
         """Return the stored files that the sample has read and changed, as they were before."""
         contents = self._history.contents
         stored = self.written_files.intersection(selection.stored)

@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.packing.capture.credentials import MAX_SCANNED_BYTES, CredentialScan, is_harmless
+from ensemblectl.saving.packing.credentials import MAX_SCANNED_BYTES, CredentialScan, is_harmless
 from ensemblectl.saving.project.files.rules import Reason, is_credential
-from ensemblectl.saving.project.files.selection import Patterns, Selection, Usage
+from ensemblectl.saving.project.files.selection import FileSelection, Patterns, Usage
 from ensemblectl.saving.project.files.texts import read_text
 from ensemblectl.util.messages import format_names
 
@@ -25,7 +25,7 @@ _SETTING = re.compile(
 )
 
 
-def remove_secret_files(selection: Selection, patterns: Patterns, usage: Usage) -> dict[str, str]:
+def remove_secret_files(selection: FileSelection, patterns: Patterns, usage: Usage) -> dict[str, str]:
     """Move the files with secrets out of a selection, and return the variables that such a `.env` has provided.
 
     Raises:

@@ -50,7 +50,7 @@ class Patterns:
 
 
 @dataclass
-class Selection:
+class FileSelection:
     """The decisions."""
 
     stored: dict[Path, int] = field(default_factory=dict)
@@ -84,7 +84,7 @@ class Usage:
         return path in self.read or (path.is_symlink() and path.resolve() in self.read)
 
 
-def select_files(patterns: Patterns, elsewhere: Elsewhere, usage: Usage, destination: Path) -> Selection:
+def select_files(patterns: Patterns, elsewhere: Elsewhere, usage: Usage, destination: Path) -> FileSelection:
     """Return what is stored of the project's folder, and of the paths elsewhere.
 
     Raises:
@@ -123,7 +123,7 @@ def _is_no_package_file(path: Path) -> bool:
 
 class _Selector:
     def __init__(self, patterns: Patterns, usage: Usage, destination: Path) -> None:
-        self.selection = Selection()
+        self.selection = FileSelection()
         self._patterns = patterns
         self._usage = usage
         self._destination = destination
@@ -185,7 +185,7 @@ class _Selector:
         size = path.stat().st_size
         self._decide(path, size, self._classify_files(path.parent, {path: size})[path])
 
-    def finish(self) -> Selection:
+    def finish(self) -> FileSelection:
         """Return the selection."""
         selection = self.selection
         paths = [*selection.stored, *selection.left_out, *selection.listings, *selection.left_out_folders]

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path, PurePath
 
-from ensemblectl.saving.packing.capture.credentials import MAX_CONFIGURATION_CHARACTERS
+from ensemblectl.saving.packing.credentials import MAX_CONFIGURATION_CHARACTERS
 from ensemblectl.saving.project.files.rules import is_credential
 
 _MAX_BYTES = 2**20

@@ -51,7 +51,7 @@ _PINS = ("members.*.model.trainedWith.*", "transforms.Functions.files.*.trainedW
 _REQUIRED = ("members|inputs|outputs|transforms|combination|verification", "members.*.model")
 
 
-class Verdict(Enum):
+class EditVerdict(Enum):
     """The decision on an edit. The value ends the warning."""
 
     KEEP = "keep"
@@ -80,25 +80,25 @@ class History:
             if edit.value not in (get_value(base, edit.path), get_value(self.new, edit.path)):
                 yield edit
 
-    def judge(self, edit: Edit) -> tuple[Verdict, FieldPath]:
+    def judge(self, edit: Edit) -> tuple[EditVerdict, FieldPath]:
         """Return the verdict, and the field that a warning names."""
         if self._has_lost_its_item(edit):
-            return Verdict.OBSOLETE, edit.path
+            return EditVerdict.OBSOLETE, edit.path
         if edit.match(*_PINS):
             return self._judge_pin(edit), edit.path
         if isinstance(get_value(self.old, edit.path[:-1]), NamedList):
             return self._judge_item(edit), edit.path
         if field := edit.match(*_ARGUMENTS):
-            return Verdict.REPLACED, field
+            return EditVerdict.REPLACED, field
         if field := self._match_generated(edit):
-            return Verdict.REPLACED if self.base else Verdict.IGNORE, field
+            return EditVerdict.REPLACED if self.base else EditVerdict.IGNORE, field
         if field := self._match_fitted(edit):
-            return Verdict.KEEP if self._is_still_fitted(field) else Verdict.FITTED, field
+            return EditVerdict.KEEP if self._is_still_fitted(field) else EditVerdict.FITTED, field
         if field := edit.match(*_DESCRIPTIONS):
             return self._judge_description(field), field
         if edit.match(*_LIMITS):
             return self._judge_limit(edit), edit.path
-        return Verdict.IGNORE if self._is_old_default(edit) else Verdict.KEEP, edit.path
+        return EditVerdict.IGNORE if self._is_old_default(edit) else EditVerdict.KEEP, edit.path
 
     def list_fitted_removals(self, edit: Edit) -> list[Edit]:
         """Return the removals within an output that the user has added, such as that of a label's threshold."""
@@ -116,19 +116,19 @@ class History:
                 return True
         return False
 
-    def _judge_pin(self, edit: Edit) -> Verdict:
+    def _judge_pin(self, edit: Edit) -> EditVerdict:
         is_installed_version = edit.value is not None and get_value(self.new, edit.path) is not None
         if is_installed_version:
-            return Verdict.REPLACED if self.base else Verdict.IGNORE
-        return Verdict.KEEP if self.base else Verdict.UNKNOWN
+            return EditVerdict.REPLACED if self.base else EditVerdict.IGNORE
+        return EditVerdict.KEEP if self.base else EditVerdict.UNKNOWN
 
-    def _judge_item(self, edit: Edit) -> Verdict:
+    def _judge_item(self, edit: Edit) -> EditVerdict:
         if get_value(self.new, edit.path) is not None:
-            return Verdict.REPLACED
+            return EditVerdict.REPLACED
         if is_addition(edit):
-            return Verdict.KEEP
+            return EditVerdict.KEEP
         is_old_tensor = self.base is None and edit.match(*_TENSORS)
-        return Verdict.IGNORE if is_old_tensor else Verdict.OBSOLETE
+        return EditVerdict.IGNORE if is_old_tensor else EditVerdict.OBSOLETE
 
     def _match_generated(self, edit: Edit) -> FieldPath:
         if is_required_removal(edit):
@@ -154,19 +154,19 @@ class History:
                 paths += [("spec", "members", name, "model", "sha256"), ("spec", "members", name, "weight")]
         return all(get_value(self.old, path) == get_value(self.new, path) for path in paths)
 
-    def _judge_description(self, field: FieldPath) -> Verdict:
+    def _judge_description(self, field: FieldPath) -> EditVerdict:
         if self.base is None:
-            return Verdict.IGNORE if field[-1] == "examples" else Verdict.UNKNOWN
+            return EditVerdict.IGNORE if field[-1] == "examples" else EditVerdict.UNKNOWN
         paths = [(*field[:-1], key) for key in ("datatype", "shape", "columns", "classes")]
         is_same_tensor = all(get_value(self.base, path) == get_value(self.new, path) for path in paths)
-        return Verdict.KEEP if is_same_tensor else Verdict.OBSOLETE
+        return EditVerdict.KEEP if is_same_tensor else EditVerdict.OBSOLETE
 
-    def _judge_limit(self, edit: Edit) -> Verdict:
+    def _judge_limit(self, edit: Edit) -> EditVerdict:
         generated = get_value(self.new, edit.path)
         if self.base is not None or (generated is None and edit.match("serving")):
-            return Verdict.KEEP
+            return EditVerdict.KEEP
         is_raised = generated is not None and isinstance(edit.value, int) and edit.value > generated
-        return Verdict.KEEP if is_raised else Verdict.UNKNOWN
+        return EditVerdict.KEEP if is_raised else EditVerdict.UNKNOWN
 
     def _is_old_default(self, edit: Edit) -> bool:
         if self.base is not None:

@@ -11,8 +11,8 @@ import pytest
 from ensemble_runtime.errors import DataError
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.project.target import parse_target
-from ensemblectl.saving.reading.records.data_files import read_data
-from ensemblectl.saving.reading.records.file_records import locate_files
+from ensemblectl.saving.reading.data_files import read_data
+from ensemblectl.saving.reading.file_records import locate_files
 
 RECORDS = [
     {"town": "Köln", "rooms": 3, "area": 71.5, "day": "2024-03-01"},

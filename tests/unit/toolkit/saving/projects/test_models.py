@@ -26,10 +26,10 @@ from ensemble_runtime.programs.functions.predict.recognition import WeightSets
 from ensemble_runtime.programs.functions.project.fingerprints import compute_fingerprint
 from ensemblectl.saving.errors import UnconvertedError
 from ensemblectl.saving.formats.stored import UnsuitableError
-from ensemblectl.saving.project.models.discovery import ModelFinder
-from ensemblectl.saving.project.models.naming import name_models
+from ensemblectl.saving.project.discovery import ModelFinder
+from ensemblectl.saving.project.naming import name_models
 from ensemblectl.saving.reading.definition import read_models
-from ensemblectl.saving.writing import conversion
+from ensemblectl.saving.writing import storing
 
 
 def make_network(seed=0, width=2):
@@ -169,7 +169,7 @@ def test_models_are_named_after_the_variables_and_keys_that_hold_them():
 
 
 def test_architecture_that_fails_or_is_slow_is_tried_once(monkeypatch):
-    monkeypatch.setattr(conversion, "MODEL_CPU_SECONDS", 0.02)
+    monkeypatch.setattr(storing, "MODEL_CPU_SECONDS", 0.02)
     widths = {"slow0": 1, "slow1": 1, "bad0": 2, "bad1": 2}
     models = read_models({name: make_network(width=width) for name, width in widths.items()})
     tried = []
@@ -181,7 +181,7 @@ def test_architecture_that_fails_or_is_slow_is_tried_once(monkeypatch):
         raise UnsuitableError("it branches")
 
     with pytest.raises(UnconvertedError) as raised:
-        conversion.convert_models(models, store)
+        storing.convert_models(models, store)
     assert tried == ["slow0", "bad0"]
     assert raised.value.causes.keys() == widths.keys()
     assert "stopped after" in raised.value.causes["slow1"]
@@ -196,7 +196,7 @@ def test_fold_that_fails_leaves_the_others_converted():
         return "stored"
 
     with pytest.raises(UnconvertedError) as raised:
-        conversion.convert_models(models, store)
+        storing.convert_models(models, store)
     assert raised.value.causes == {"fold1": "its outputs differ"}
 
 

@@ -12,7 +12,7 @@ from pathlib import Path, PurePath
 import pytest
 
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.project.files.environment import select_locations, select_variables
+from ensemblectl.saving.project.storing import select_locations, select_variables
 from support.stored_projects import list_stored, store, write
 
 SETTINGS = {"THRESHOLD": "0.35", "MODEL_DIR": "models/v2", "DEBUG": "false", "MAX_TOKENS": "512", "NAME": "resnet50"}

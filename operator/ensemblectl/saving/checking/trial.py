@@ -31,7 +31,7 @@ from ensemble_runtime.programs.functions.project.scratch import is_in_scratch
 from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
 from ensemble_runtime.programs.verification.transforms import TransformCheck
 from ensemblectl.saving.checking.isolation import Isolation, prepare_python
-from ensemblectl.saving.packing.capture.outside import OpenedFiles, record_opened_files
+from ensemblectl.saving.packing.outside import OpenedFiles, record_opened_files
 
 _REQUEST = "request.json"
 _OUTCOME = "outcome.json"
@@ -50,7 +50,7 @@ class TrialRequest(BaseModel):
     hidden_modules: set[str] = set()
 
 
-class Outcome(BaseModel):
+class TrialResult(BaseModel):
     """The observations of one trial."""
 
     failures: dict[str, str] = {}
@@ -62,7 +62,7 @@ class Outcome(BaseModel):
     paths: set[str] = set()
 
 
-def run_trial(request: TrialRequest, isolation: Isolation | None, **variables: str) -> Outcome:
+def run_trial(request: TrialRequest, isolation: Isolation | None, **variables: str) -> TrialResult:
     """Run a trial in a new process and an empty folder, without GPUs, and with further environment variables."""
     with tempfile.TemporaryDirectory(prefix="ensemblectl-") as folder:
         Path(folder, _REQUEST).write_text(request.model_dump_json(by_alias=True), "utf-8")
@@ -78,9 +78,9 @@ def run_trial(request: TrialRequest, isolation: Isolation | None, **variables: s
                 timeout=_MAX_SECONDS,
             )
         try:
-            return Outcome.model_validate_json(Path(folder, _OUTCOME).read_bytes())
+            return TrialResult.model_validate_json(Path(folder, _OUTCOME).read_bytes())
         except FileNotFoundError:
-            return Outcome(failures={"the process": "it has crashed or timed out"})
+            return TrialResult(failures={"the process": "it has crashed or timed out"})
 
 
 class _HidingFinder:
@@ -102,15 +102,15 @@ class _HidingFinder:
         return iter(()) if is_hidden else PathFinder.find_distributions(context)
 
 
-class _Trial:
+class _TrialRunner:
     def __init__(self, request: TrialRequest, folder: Path) -> None:
         self._request = request
         self._ensemble = request.ensemble
         self._folder = folder
         self._samples: Samples = read_samples(request.samples)
-        self._outcome = Outcome()
+        self._outcome = TrialResult()
 
-    def run(self) -> Outcome:
+    def run(self) -> TrialResult:
         steps: dict[str, Callable[[], None]] = {}
         if self._ensemble.transforms:
             steps["the functions"] = self._check_functions
@@ -182,7 +182,7 @@ def _main() -> None:
     folder = Path.cwd()
     request = TrialRequest.model_validate_json((folder / _REQUEST).read_bytes())
     sys.meta_path[sys.meta_path.index(PathFinder)] = _HidingFinder(request.hidden_modules, request.hidden_packages)
-    (folder / _OUTCOME).write_text(_Trial(request, folder).run().model_dump_json(), "utf-8")
+    (folder / _OUTCOME).write_text(_TrialRunner(request, folder).run().model_dump_json(), "utf-8")
     os._exit(0)  # the user's code may have left threads running
 
 

@@ -23,7 +23,7 @@ _SCALARS = (bool, bytes, float, int, str, type(None))
 
 
 @dataclass(frozen=True)
-class _Place:
+class _ModelPlace:
     value: Any
     parts: tuple[str, ...]
     is_in_tuple: bool = False
@@ -44,12 +44,12 @@ def name_models(models: Sequence[tuple[Any, str | None]], modules: Sequence[Modu
     return names
 
 
-def _find_places(wanted: set[int], modules: Sequence[ModuleType]) -> dict[int, _Place]:
+def _find_places(wanted: set[int], modules: Sequence[ModuleType]) -> dict[int, _ModelPlace]:
     """Search breadth first, so that the shortest path wins. A loop's variable comes after the list that it ran over."""
     own_modules = {module.__name__ for module in modules}
     pending = deque(place for module in modules for place in _list_attributes(vars(module)))
     visited: dict[int, Any] = {}
-    places: dict[int, _Place] = {}
+    places: dict[int, _ModelPlace] = {}
     while pending and len(visited) < _MAX_OBJECTS:
         place = pending.popleft()
         key = id(place.value)
@@ -64,51 +64,51 @@ def _find_places(wanted: set[int], modules: Sequence[ModuleType]) -> dict[int, _
     return places
 
 
-def _list_attributes(variables: Any) -> Iterator[_Place]:
+def _list_attributes(variables: Any) -> Iterator[_ModelPlace]:
     for name, value in list(variables.items()):
         if not str(name).startswith("__"):
-            yield _Place(value, (str(name).strip("_"),))
+            yield _ModelPlace(value, (str(name).strip("_"),))
 
 
-def _list_children(place: _Place, own_modules: set[str]) -> Iterator[_Place]:
+def _list_children(place: _ModelPlace, own_modules: set[str]) -> Iterator[_ModelPlace]:
     value = place.value
     kind = type(value)
     if issubclass(kind, dict):
         for key, item in islice(dict.items(value), _MAX_ITEMS):
-            yield _Place(item, (*place.parts, _spell_key(key)))
+            yield _ModelPlace(item, (*place.parts, _spell_key(key)))
     elif issubclass(kind, list | tuple):
         for index, item in enumerate(value[:_MAX_ITEMS]):
-            yield _Place(item, (*place.parts, str(index)), is_in_tuple=issubclass(kind, tuple))
+            yield _ModelPlace(item, (*place.parts, str(index)), is_in_tuple=issubclass(kind, tuple))
     elif kind is _CACHED_FUNCTION:
         yield from _list_cached_results(place)
     elif kind is FunctionType:
         cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         yield from _list_attributes({name: cell.cell_contents for name, cell in cells})
     elif kind.__name__ in ("ModuleList", "ModuleDict"):
-        yield _Place(value._modules, place.parts)
+        yield _ModelPlace(value._modules, place.parts)
     elif kind is SimpleNamespace or (value if issubclass(kind, type) else kind).__module__ in own_modules:
         yield from _list_attributes({**vars(value), **vars(value).get("_modules", {})})
     elif not issubclass(kind, type | ModuleType):
         yield from _list_wrapped_models(place)
 
 
-def _list_wrapped_models(place: _Place) -> Iterator[_Place]:
+def _list_wrapped_models(place: _ModelPlace) -> Iterator[_ModelPlace]:
     """An object of a library, such as a pipeline, stands for the model within it."""
     attributes = vars(place.value)
     parts = [*attributes.values(), *attributes.get("_modules", {}).values()]
     parts += [step for _, step in attributes.get("steps", ())]
-    return (_Place(part, place.parts) for part in filter(_may_hold_model, parts))
+    return (_ModelPlace(part, place.parts) for part in filter(_may_hold_model, parts))
 
 
 def _may_hold_model(value: Any) -> bool:
     return hasattr(type(value), "forward") or hasattr(type(value), "predict")
 
 
-def _list_cached_results(place: _Place) -> Iterator[_Place]:
+def _list_cached_results(place: _ModelPlace) -> Iterator[_ModelPlace]:
     """A cache without a limit holds a dictionary, and any other each key before its result."""
     for key, result in pairwise([None, *gc.get_referents(place.value)]):
         is_result = type(key) in (tuple, str, int)
-        yield _Place(result, (*place.parts, _spell_key(key)) if is_result else place.parts)
+        yield _ModelPlace(result, (*place.parts, _spell_key(key)) if is_result else place.parts)
 
 
 def _spell_key(key: Any) -> str:

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from fnmatch import fnmatchcase
 
 from ensemble_operator.api.pod_fields import is_reserved_variable
-from ensemblectl.saving.packing.capture.credentials import has_sensitive_name, is_harmless
-from ensemblectl.saving.reading.variables import Variables
+from ensemblectl.saving.packing.credentials import has_sensitive_name, is_harmless
+from ensemblectl.saving.reading.project import Variables
 
 # fmt: off
 _PROCESS_VARIABLES = (

@@ -1,4 +1,7 @@
-"""Makes synthetic values from those of the sample, which may have only integers, one length, or one branch."""
+"""Makes synthetic values from those of the sample, which may have only integers, one length, or one branch.
+
+A synthetic value only ever widens the signature: if the user's code fails on it, it is dropped.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ import numpy as np
 from ensemble_runtime.programs.functions.layout import Record
 from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.reading.columns import LARGE_INTEGER
-from ensemblectl.saving.reading.records.plain_results import Result
+from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
 
 Changes = dict[Any, Any]

@@ -1,4 +1,11 @@
-"""Arranges the values of plain Python as rows of the pipeline, and serializes those that do not fit."""
+"""Arranges the values of plain Python as rows of tensors, and serializes those that do not fit.
+
+A graph has no batch axis, and the structure of a detector's output depends on its input. Such a member is called once
+for each record, as in the notebook, and is not exported. Its values travel serialized, so that the rest of `save` sees
+only tensors. The choice must also hold for records that the sample lacks.
+
+A record without rows, such as a photo without faces, does not cost a network its export: it gets a row of padding.
+"""
 
 from __future__ import annotations
 
@@ -8,23 +15,27 @@ from operator import is_not
 
 import numpy as np
 
+from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.programs.functions.layout import Structure, Value
-from ensemble_runtime.programs.functions.structures import pad_rows, serialize
+from ensemble_runtime.programs.functions.structures import pad_rows, serialize, to_array
 from ensemble_runtime.programs.functions.tensors.values import encode_leaves
 from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.reading.columns import find_datatype, merge_shapes
 from ensemblectl.saving.reading.definition import Definition, Kind, Model
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
-from ensemblectl.saving.tensors.arguments import describe_arguments
-from ensemblectl.saving.tensors.members import Batching, probe_batching
-from ensemblectl.saving.tensors.outputs import MemberOutputs
+from ensemblectl.saving.tensors.arguments import declare_arguments, describe_arguments, measure_length, stretch_rows
+from ensemblectl.saving.tensors.members import Batching, predict_tensors, probe_batching
+from ensemblectl.saving.tensors.outputs import ObservedOutputs
 from ensemblectl.saving.tensors.row_sizes import is_oversized
-from ensemblectl.saving.tensors.unbatched.causes import has_irregular_output, has_related_lengths, is_scripted
-from ensemblectl.saving.tensors.unbatched.empty_runs import pad_empty_run
 
 _UNBATCHED = Batching(has_batch_axis=False, is_rowwise=False)
+
+_LONG_TEXT_BYTES = TEXT_BYTES // 8
+_MAX_OUTPUT_TENSORS = 48
+"""A manifest has at most 64 outputs for all members."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +56,7 @@ class Arrangement:
         """Whether some output may have lengths that no run shows."""
         return any(each.serializes_output or each.has_any_count for each in self.batchings.values())
 
-    def describe_member(self, model: Model, growth: float | None) -> MemberOutputs:
+    def describe_member(self, model: Model, growth: float | None) -> ObservedOutputs:
         """Return a member's outputs for `rows`."""
         batching = self.batchings[model.name]
         is_wrapped = self.packs_rows or not batching.has_batch_axis
@@ -55,7 +66,7 @@ class Arrangement:
             flat = run.outputs[model.name]
             leaves = flat.leaves if runs_alone else [pad_rows(values, run.rows) for values in flat.leaves]
             outputs.append(Flat(flat.structure, leaves))
-        return MemberOutputs(model, outputs, is_wrapped, runs_alone, growth, batching.has_any_count)
+        return ObservedOutputs(model, outputs, is_wrapped, runs_alone, growth, batching.has_any_count)
 
 
 @dataclass(frozen=True)
@@ -73,7 +84,7 @@ def arrange_runs(plain: PlainEnsemble, runs: Sequence[Run], sample_runs: int) ->
     Raises:
         SaveError: A value cannot travel either way, or only a probe does not fit the tensors of an exportable model.
     """
-    padded = [pad_empty_run(plain, run) for run in runs]
+    padded = [_pad_empty_run(plain, run) for run in runs]
     if any(map(is_not, padded, runs)):
         arrangement = _arrange_runs(plain, padded, sample_runs)
         if all(batching.is_rowwise for batching in arrangement.batchings.values()):  # a server pads only for these
@@ -159,9 +170,9 @@ def _probe_member(plain: PlainEnsemble, model: Model, arguments: _Arguments, run
     batching = probe_batching(plain, model, arguments.layout, arguments.rows)
     if not plain.has_free_outputs:
         return batching
-    if has_irregular_output(plain, model, batching, runs):
+    if _has_irregular_output(plain, model, batching, runs):
         return replace(_UNBATCHED, serializes_output=True)
-    if not batching.has_batch_axis and is_scripted(model):
+    if not batching.has_batch_axis and _is_scripted(model):
         return replace(batching, has_any_count=True)
     return batching
 
@@ -173,7 +184,7 @@ def _can_gain_from_tensors(
     if all(batching.serializes_output for batching in batchings):
         return False
     are_rowwise = all(batching.is_rowwise for batching in batchings)
-    return not (are_rowwise and has_related_lengths(plain, function, arguments.layout, arguments.rows))
+    return not (are_rowwise and _has_related_lengths(plain, function, arguments.layout, arguments.rows))
 
 
 def _describe_unbatched(definition: Definition, model: Model, runs: Sequence[Run]) -> Batching:
@@ -215,3 +226,108 @@ def _join_rows(functions: Sequence[_Arguments], run: int, count: int | None) -> 
         for name, values in arguments.rows[run].items():
             tensors[name] = values[np.newaxis] if count is None else pad_rows(values, count)
     return tensors
+
+
+def _has_related_lengths(plain: PlainEnsemble, function: int, layout: Value, rows: Sequence[Tensors]) -> bool:
+    """Return whether a member rejects a row whose variable axes are equally long, on which a server measures it."""
+    if any(leaf.columns for leaf in layout.leaves):
+        return False
+    specs = declare_arguments(layout, rows, float_dtype=None, needs_examples=False)
+    if sum(spec.shape.count(-1) for spec in specs) < 2:
+        return False
+    stretched = stretch_rows(specs, rows[0], measure_length(specs, rows[0]))
+    if all(values.shape[1:] == rows[0][name].shape[1:] for name, values in stretched.items()):
+        return False
+    models = plain.definition.list_models(function)
+    return any(plain.prober.attempt(predict_tensors, plain, model, layout, stretched) is None for model in models)
+
+
+def _has_irregular_output(plain: PlainEnsemble, model: Model, batching: Batching, runs: Sequence[Run]) -> bool:
+    """Return whether the structure or the sizes of a member's output may depend on the values of a record."""
+    outputs = [run.outputs[model.name] for run in runs]
+    if model.is_bare_estimator:
+        return any(flat.structure.has_objects for flat in outputs)
+    if not _can_be_tensors(outputs):
+        return True
+    if _is_scripted(model):  # it cannot be stored as a Python member
+        return False
+    if _has_varying_sizes(model, runs):
+        return True
+    # A detector or a decoder may have reached its cap in every record of the sample.
+    has_tokens = any(values.ndim == 2 and values.dtype.kind in "iO" for values in outputs[0].leaves)
+    if batching.is_rowwise and not has_tokens:
+        return False
+    if model.kind is not Kind.TORCH:
+        return model.kind is Kind.CALLABLE
+    from ensemblectl.saving.tensors.torch_watches import SizeWatch  # it imports torch
+
+    watch = SizeWatch(model.model)
+    plain.predict(replace(model, model=watch.call), runs[0].arguments[model.function])
+    return bool(watch.has_read_values)
+
+
+def _is_scripted(model: Model) -> bool:
+    """Return whether a part of a member is TorchScript, whose operations Python cannot observe."""
+    if model.kind is not Kind.TORCH:
+        return False
+    import torch
+
+    return any(isinstance(part, torch.jit.ScriptModule) for part in model.unwrapped.modules())
+
+
+def _can_be_tensors(outputs: Sequence[Flat]) -> bool:
+    first = outputs[0]
+    if not 1 <= len(first.leaves) <= _MAX_OUTPUT_TENSORS or not _has_only_arrays(first.structure):
+        return False
+    if any(flat.structure != first.structure for flat in outputs):
+        return False
+    for arrays in zip(*(flat.leaves for flat in outputs), strict=True):
+        try:
+            find_datatype("output", arrays)
+            merge_shapes("output", map(np.shape, arrays))
+        except (SaveError, TypeError):
+            return False
+        if any(map(_has_long_text, arrays)):
+            return False
+    return True
+
+
+def _has_long_text(values: Array) -> bool:
+    return values.dtype.kind == "O" and any(len(text.encode()) > _LONG_TEXT_BYTES for text in values.flat)
+
+
+def _has_only_arrays(structure: Structure) -> bool:
+    return structure.value is None and all(map(_has_only_arrays, structure.children))
+
+
+def _has_varying_sizes(model: Model, runs: Sequence[Run]) -> bool:
+    """Return whether arguments of equal shapes have given outputs of different shapes."""
+    known: dict[object, object] = {}
+    for run in runs:
+        arguments = tuple(map(np.shape, run.arguments[model.function].leaves))
+        outputs = tuple(map(np.shape, run.outputs[model.name].leaves))
+        if known.setdefault(arguments, outputs) != outputs:
+            return True
+    return False
+
+
+def _pad_empty_run(plain: PlainEnsemble, run: Run) -> Run:
+    """Return a run as a server computes it: a network without rows gets one of zeros, whose output is discarded.
+
+    The run itself is returned if it has no such member, or if the padding would not reproduce it.
+    """
+    models = [model for model in plain.definition.models if run.arguments[model.function].is_empty]
+    can_be_padded = all(model.is_network and run.outputs[model.name].is_empty for model in models)
+    if not models or not can_be_padded or plain.definition.combine is None:
+        return run
+
+    def pad() -> Run:
+        arguments = [_add_zero_row(flat) if flat.is_empty else flat for flat in run.arguments]
+        outputs = {model.name: plain.predict(model, arguments[model.function]) for model in models}
+        return replace(run, arguments=arguments, outputs={**run.outputs, **outputs})
+
+    return plain.prober.attempt(pad) or run
+
+
+def _add_zero_row(flat: Flat) -> Flat:
+    return Flat(flat.structure, [pad_rows(to_array(leaf), 1) for leaf in flat.leaves])

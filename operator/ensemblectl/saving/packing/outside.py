@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from ensemblectl.saving.packing.capture.audit import (
+from ensemblectl.saving.packing.audit import (
     is_import_frame,
     is_library_housekeeping,
     list_calling_frames,

@@ -1,4 +1,8 @@
-"""Records the Python types within a column of JSON values, which the server restores."""
+"""Records the Python types within a column of JSON values, which the server restores.
+
+Flat columns and rectangular arrays are tensors. Any other value travels as JSON, which has no date, tuple or set. The
+example that clients see for such a column is made from its types, and has none of the sample's values.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +18,10 @@ from typing import Any
 import numpy as np
 import pandas
 
-from ensemble_runtime.data.tables.file_values import MAX_FILE_BYTES
-from ensemble_runtime.data.tables.json_values import MAX_DEPTH, spell_key
+from ensemble_runtime.config.base import DEFAULT_EXAMPLES
+from ensemble_runtime.config.member import TEXT_BYTES
+from ensemble_runtime.data.tables.file_values import MAX_FILE_BYTES, FileContent
+from ensemble_runtime.data.tables.json_values import MAX_DEPTH, dump_json, spell_key
 from ensemble_runtime.data.tables.value_types import FILE_KIND, RESTORED_KINDS, SEQUENCE_KINDS, Null, ValueType
 from ensemblectl.saving.errors import SaveError
 
@@ -29,6 +35,24 @@ _WIDER_KINDS = {
 }
 _MAX_POSITIONS = 16
 """A longer sequence is not a tuple of fields."""
+
+_MAX_KEYS = 32
+"""More keys are probably data, which may be private."""
+_SCALARS = {
+    "bool": True,
+    "float": 0.5,
+    "str": DEFAULT_EXAMPLES["Text"][0],
+    "date": DEFAULT_EXAMPLES["Date"][0],
+    "Period": DEFAULT_EXAMPLES["Date"][0],
+    "datetime": DEFAULT_EXAMPLES["Timestamp"][0],
+    "Timestamp": DEFAULT_EXAMPLES["Timestamp"][0],
+    "time": "09:30:00",
+    "timedelta": "PT1H",
+    "Timedelta": "PT1H",
+    "UUID": "00000000-0000-0000-0000-000000000000",
+    "bytes": b"",
+    FILE_KIND: FileContent(b"", "NAME"),
+}
 
 
 def identify_null(value: object) -> Null | None:
@@ -230,3 +254,22 @@ def _describe_fields(
         # The function may open every value, so a string under another key must not reach it.
         return {"fields": tuple(types.items()), "items": ValueType(kind=FILE_KIND)}
     return {"fields": tuple(types.items())}
+
+
+def make_json_example(value_type: ValueType | None) -> str:
+    """Return a synthetic value of a type, as JSON."""
+    text = str(dump_json(_make_value(value_type)))
+    return text if len(text) <= TEXT_BYTES else "null"
+
+
+def _make_value(value_type: ValueType | None) -> Any:
+    if value_type is None:
+        return None
+    fields = {key: _make_value(child) for key, child in value_type.fields}
+    if value_type.kind == "dict":
+        has_data_as_keys = len(fields) > _MAX_KEYS
+        return {} if has_data_as_keys else fields
+    if value_type.kind in SEQUENCE_KINDS:
+        length = 2 if value_type.kind in ("tuple", "Interval") else 1
+        return list(fields.values()) or [_make_value(value_type.items)] * length
+    return _SCALARS.get(value_type.kind, 1)

@@ -12,12 +12,11 @@ from types import FunctionType
 from typing import Any
 
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.packing.capture.credentials import MAX_SCANNED_BYTES, CredentialScan
-from ensemblectl.saving.packing.capture.outside import OpenedFiles, select_user_files
-from ensemblectl.saving.packing.capture.variables import classify_variables
+from ensemblectl.saving.packing.credentials import MAX_SCANNED_BYTES, CredentialScan
+from ensemblectl.saving.packing.outside import OpenedFiles, select_user_files
 from ensemblectl.saving.packing.user_code import list_names, read_source_lines, walk_code
-from ensemblectl.saving.reading.project import UsedPaths
-from ensemblectl.saving.reading.variables import Variables
+from ensemblectl.saving.packing.variables import classify_variables
+from ensemblectl.saving.reading.project import UsedPaths, Variables
 from ensemblectl.util.messages import format_names
 
 _MAX_LISTED = 20

@@ -18,7 +18,7 @@ from packaging.tags import sys_tags
 
 from ensemble_runtime.config.pins import normalize_name
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.packing.distributions.installed import Package
+from ensemblectl.saving.packing.installed import Package
 
 MAX_BYTES = 2**31
 _COMMENT = b"Written by ensemblectl.save"

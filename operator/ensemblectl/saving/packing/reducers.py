@@ -29,7 +29,7 @@ from ensemble_runtime.programs.functions.pickled.captured_files import (
     load_open_file,
 )
 from ensemble_runtime.programs.functions.pickled.keras_models import PicklableKerasModel
-from ensemblectl.saving.packing.capture.outside import OpenedFiles
+from ensemblectl.saving.packing.outside import OpenedFiles
 from ensemblectl.saving.packing.user_code import is_user_module
 
 _HOST_PACKAGES = ("_pytest", "absl", "ensemblectl", "ipykernel", "IPython", "rich", "traitlets")

@@ -1,4 +1,8 @@
-"""Observes which models a project calls. A trace function sees each call, whenever and however its model was loaded."""
+"""Observes which models a project calls. A trace function sees each call, whenever and however its model was loaded.
+
+Some code loads the weights of its folds into one network in turn. Each set of weights then becomes a model of its own,
+which is a copy of that network. A server recognizes the set before each call; see `functions.predict.weight_sets`.
+"""
 
 from __future__ import annotations
 
@@ -6,22 +10,31 @@ import inspect
 import sys
 import threading
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from copy import deepcopy
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
 from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.programs.functions.layout import ModelIdentity
-from ensemble_runtime.programs.functions.predict.methods import ROUTED_METHODS, is_torch_tracing
+from ensemble_runtime.programs.functions.predict.methods import (
+    CALL,
+    ROUTED_METHODS,
+    Method,
+    is_torch_tracing,
+    route_method,
+)
 from ensemble_runtime.programs.functions.predict.recognition import find_class
+from ensemble_runtime.programs.functions.predict.weights import MAX_COMPARED_BYTES
 from ensemble_runtime.programs.functions.project.fingerprints import compute_fingerprint
 from ensemble_runtime.programs.functions.project.loading import list_project_modules
 from ensemblectl.saving.packing.user_code import is_user_module, is_user_source
-from ensemblectl.saving.project.models.naming import name_models
-from ensemblectl.saving.project.models.weight_sets import WeightSetFinder
+from ensemblectl.saving.project.naming import name_models
 
 _TORCH_FUNCTIONS = ("_wrapped_call_impl", "forward")
 _TABULAR_METHODS = ("predict", "predict_proba", "decision_function")
@@ -32,6 +45,8 @@ _WRAPPER_PACKAGES = ("torch.", "sentence_transformers.")
 _TORCH_CONTAINERS = ("Sequential", "RecursiveScriptModule", "TopLevelTracedModule")
 _NO_DIGEST = "it has no digest, because it cannot be pickled"
 RELOADED = "the code loads it more than once; keep it in a variable or a cache"
+
+_MAX_SETS = 16
 
 
 @dataclass
@@ -59,7 +74,7 @@ class ModelFinder:
         self._seen: dict[int, weakref.ref[Any]] = {}
         self._inner_modules: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         """By their `id`, the torch modules that have run as a part of a model."""
-        self._weight_sets: dict[int, WeightSetFinder] = {}
+        self._weight_sets: dict[int, _WeightSetFinder] = {}
         """By the `id` of each torch module that is a model."""
         self._opened: set[int] = set()
         self._running: dict[int, type] = {}
@@ -204,7 +219,7 @@ class ModelFinder:
         obstacle = None if identity.fingerprint else _NO_DIGEST
         self._found[identity] = FoundModel(model, identity, variable, obstacle)
         if _is_torch_module(model):
-            self._weight_sets[key] = WeightSetFinder(model, self._identify)
+            self._weight_sets[key] = _WeightSetFinder(model, self._identify)
 
 
 def _find_user_frame(frame: FrameType) -> FrameType | None:
@@ -239,3 +254,55 @@ def _has_user_code(estimator: Any) -> bool:
         parts += estimator.get_params(deep=True).values()
     modules = {getattr(part if inspect.isfunction(part) else type(part), "__module__", "") for part in parts}
     return any(is_user_module(sys.modules.get(name)) for name in modules)
+
+
+class _WeightSetFinder:
+    """Observes the calls of one torch module."""
+
+    def __init__(self, network: Any, identify: Callable[[Any], ModelIdentity]) -> None:
+        self._network = network
+        self._identify = identify
+        self._versions = self._read_versions()
+        self._copies: dict[ModelIdentity, Any] = {}
+        self._loads: Counter[ModelIdentity] = Counter()
+        self._is_hopeless = False
+
+    def _read_versions(self) -> list[int]:
+        return [weight._version for weight in self._network.parameters() if not weight.is_inference()]
+
+    def record_call(self) -> None:
+        """Copy the network if it has new weights."""
+        versions = self._read_versions()
+        if versions == self._versions or self._is_hopeless:
+            return
+        self._versions = versions
+        identity = self._identify(self._network)
+        self._loads[identity] += 1
+        if identity not in self._copies and identity.fingerprint and self._can_copy():
+            with suppress(Exception):  # an attribute's own methods may raise anything
+                self._copies[identity] = deepcopy(self._network)
+        if identity not in self._copies:
+            self._is_hopeless = True
+            self._copies.clear()
+
+    def _can_copy(self) -> bool:
+        weights = [*self._network.parameters(), *self._network.buffers()]
+        is_comparable = sum(weight.nbytes for weight in weights) <= MAX_COMPARED_BYTES
+        return is_comparable and len(self._copies) < _MAX_SETS and all(weight.is_cpu for weight in weights)
+
+    def adopt_copies(self) -> dict[ModelIdentity, Any]:
+        """Return the copy of each set that was loaded repeatedly. From now on, it gets the calls with its weights."""
+        self._copies = {identity: copy for identity, copy in self._copies.items() if self._loads[identity] > 1}
+        if self._copies:
+            for method in (CALL, "forward"):
+                route_method(self._network, method, partial(self._call_copy, method))
+        return self._copies
+
+    def _call_copy(self, method: str, own: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        copy = self._copies.get(self._identify(self._network))
+        has_same_modes = copy is not None and _list_modes(copy) == _list_modes(self._network)
+        return getattr(copy, method)(*args, **kwargs) if has_same_modes else own(*args, **kwargs)
+
+
+def _list_modes(network: Any) -> list[bool]:
+    return [module.training for module in network.modules()]

@@ -1,30 +1,39 @@
-"""Completes the pins of a draft, and writes the wheels of its local packages."""
+"""Finds the packages that the saved code needs, and completes the pins and the wheels of a draft.
+
+A pickle names only some of them, and libraries import many others just because they are installed. So the stored
+requests run in a `trial` process that cannot import what an image would lack, and packages are added until they pass.
+"""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ensemble_runtime.config.pins import CLOUDPICKLE, to_versions
+from ensemble_runtime.config.pins import CLOUDPICKLE, normalize_name, to_versions
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE
 from ensemblectl.data.item_rows import describe_chain
 from ensemblectl.running.local.training.wheels import PACKAGES
-from ensemblectl.saving.checking.dependencies.search import PackageSearch
-from ensemblectl.saving.checking.dependencies.trial import Outcome, TrialRequest, run_trial
 from ensemblectl.saving.checking.isolation import Isolation
-from ensemblectl.saving.packing.capture.findings import Captures
-from ensemblectl.saving.packing.distributions.installed import (
+from ensemblectl.saving.checking.trial import TrialRequest, TrialResult, run_trial
+from ensemblectl.saving.packing.captures import Captures
+from ensemblectl.saving.packing.installed import (
     Installation,
     limit_pins,
     list_image_packages,
     read_installation,
 )
-from ensemblectl.saving.packing.distributions.wheels import write_wheel
+from ensemblectl.saving.packing.wheels import write_wheel
 from ensemblectl.saving.writing.folder import MANIFEST, SAMPLES
 from ensemblectl.util.manifests.files import read_manifest
 from ensemblectl.util.messages import format_names
 
 _CAUSE_CHARACTERS = 200
+
+_MAX_TRIALS = 16
+"""The packages that are still undecided after these count as needed."""
 
 
 def provide_packages(
@@ -67,7 +76,7 @@ def provide_packages(
 
 def _search(
     draft: Path, installation: Installation, modules: set[str], present: set[str], isolation: Isolation | None
-) -> Outcome:
+) -> TrialResult:
     spec = read_manifest(draft / MANIFEST).ensemble.spec
     has_foreign_packages = not installation.find_packages(modules) <= list_image_packages("full")
     members = set()
@@ -76,7 +85,7 @@ def _search(
         if has_code or (member.model.allow_pickle and has_foreign_packages):
             members.add(member.name)
 
-    def run(visible: set[str]) -> Outcome:
+    def run(visible: set[str]) -> TrialResult:
         request = TrialRequest(
             ensemble=describe_chain(spec),
             samples=(draft / SAMPLES).absolute(),
@@ -89,7 +98,7 @@ def _search(
         )
         return run_trial(request, isolation)
 
-    return PackageSearch(installation, present, run).find_smallest_outcome()
+    return _PackageSearch(installation, present, run).find_smallest_outcome()
 
 
 def _list_code_sources(spec: dict[str, Any]) -> list[dict[str, Any]]:
@@ -120,3 +129,46 @@ def _write_wheels(installation: Installation, needed: set[str], folder: Path, ca
     if replaced:
         warnings.append(f"{format_names(replaced)}: an image gets the build from the index, and not your local one")
     return warnings
+
+
+@dataclass
+class _PackageSearch:
+    """Most code needs no further package, which takes one trial."""
+
+    installation: Installation
+    present: set[str]
+    """The packages that an image has in any case."""
+    run: Callable[[set[str]], TrialResult]
+    """Runs a trial that can import only these packages."""
+
+    def find_smallest_outcome(self) -> TrialResult:
+        """Return the trial with the fewest packages that does as well as one with all of them."""
+        bare = self.run(self.present)
+        if not bare.failures:
+            return bare
+        best = self.run(set(self.installation.packages))
+        if bare.failures == best.failures:
+            return bare
+
+        # An error usually names the missing package, so first try without all others.
+        words = set(map(normalize_name, re.findall(r"[\w-]+", " ".join(bare.failures.values()))))
+        candidates = self._list_additions(best)
+        groups = [sorted(candidates - words), sorted(candidates & words)]
+        trials = 0
+        while groups and trials < _MAX_TRIALS:
+            needed = self._list_additions(best)
+            group = [name for name in groups.pop(0) if name in needed]
+            others = self.installation.add_requirements(needed.difference(group))
+            if others >= needed:  # the others require all of the group
+                continue
+            trials += 1
+            outcome = self.run(self.present | others) if others else bare
+            if outcome.failures.items() <= best.failures.items():
+                best = outcome
+            elif len(group) > 1:
+                middle = len(group) // 2
+                groups += [group[:middle], group[middle:]]
+        return best
+
+    def _list_additions(self, outcome: TrialResult) -> set[str]:
+        return self.installation.find_packages(outcome.modules) - self.present
