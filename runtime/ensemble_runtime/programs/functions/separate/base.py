@@ -33,8 +33,7 @@ from ensemble_runtime.programs.functions.inputs.record_arguments import Items, R
 from ensemble_runtime.programs.functions.layout import Form, FunctionLayout, MemberLayout, Record, Structure
 from ensemble_runtime.programs.functions.pickled.archive import MODULES_KEY, PLACEMENT_KEY
 from ensemble_runtime.programs.functions.results.row_order import check_row_order
-from ensemble_runtime.programs.functions.separate.original_rule import apply_rule
-from ensemble_runtime.programs.functions.separate.originals import OriginalModels
+from ensemble_runtime.programs.functions.separate.originals import OriginalModels, apply_rule
 from ensemble_runtime.programs.functions.structures import rebuild, to_array
 from ensemble_runtime.programs.functions.tensors.calls import call_model
 from ensemble_runtime.programs.functions.tensors.rows import SAVE_AGAIN, UnfitRowsError
