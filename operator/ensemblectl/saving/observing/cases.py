@@ -1,14 +1,12 @@
 """Turns the runs of plain Python into the stored requests, with which `verify` and each new replica check every step.
 
 A request holds its records, the rows and the outputs of the members, and its results. A composed program calls each
-member once, so `list_cases` takes all that from its runs. A `predict` may call them in any order, so `record_cases`
-runs it through the server's own router, which also shows that tensors do not change its result.
+member once, so its runs have all that. A `predict` may call them in any order; see `predict.routed_runs`.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
@@ -19,26 +17,15 @@ import numpy as np
 from ensemble_runtime.checks.requests import RowBatch, StoredRequest
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
-from ensemble_runtime.models.backends.checks import summarize_error
-from ensemble_runtime.programs.functions.pickled.member import predict_rows
-from ensemble_runtime.programs.functions.predict.router import RecordCalls, Router
-from ensemble_runtime.programs.functions.predict.routes import list_routes
 from ensemble_runtime.programs.functions.results.conversion import encode_json_results, is_whole_result
 from ensemble_runtime.programs.functions.structures import pad_rows
-from ensemble_runtime.programs.functions.tensors.rows import RowCodec
 from ensemble_runtime.programs.functions.tensors.values import encode_leaves
 from ensemble_runtime.programs.transforms.base import Array, Tensors, slice_rows
 from ensemble_runtime.programs.transforms.chain import count_rows
 from ensemble_runtime.programs.transforms.validation import conform_tensors
-from ensemble_runtime.programs.transforms.worker_interface import MemberCall, Members, Place
-from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
-from ensemblectl.saving.observing.results import compute_results, have_same_results
-from ensemblectl.saving.observing.tracing import ProgramTrace, TracedCall
 from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import encode_sample, encode_texts
-from ensemblectl.saving.running.equality import is_same_output
-from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
+from ensemblectl.saving.running.plain import PlainEnsemble, Run
 from ensemblectl.saving.tensors.rules import RuleSetup
 from ensemblectl.saving.tensors.signature import Signature
 
@@ -87,10 +74,10 @@ def list_cases(plain: PlainEnsemble, signature: Signature, rule: RuleSetup | Non
     for run in range(sample_runs, signature.verified_runs):
         probes += plain.prober.attempt(list, make_cases(run)) or []
     others = chain.from_iterable(map(make_cases, range(1, sample_runs)))
-    return _limit_cases(first, probes, others)
+    return limit_cases(first, probes, others)
 
 
-def _limit_cases(
+def limit_cases(
     first: Sequence[StoredRequest], probes: Sequence[StoredRequest], others: Iterable[StoredRequest]
 ) -> StoredCases:
     """Return as many of these requests as the file may hold, in this order."""
@@ -139,7 +126,7 @@ def _encode_rows(signature: Signature, run: Run) -> Tensors:
 def _make_case(signature: Signature, rule: RuleSetup | None, run: Run, rows: Tensors) -> StoredRequest:
     inputs = encode_sample(signature.layout.record, run.sample)
     rows = conform_tensors("save", rows, map(ItemSpec.from_tensor, signature.inputs), count_rows(rows))
-    results = _stack_results(run.results, signature.results or ())
+    results = stack_results(run.results, signature.results or ())
     if rule is None:
         own_outputs = _name_own_outputs(signature, run)
         outputs = {name: pad_rows(values, count_rows(rows)) for name, values in own_outputs.items()}
@@ -156,11 +143,12 @@ def _name_own_outputs(signature: Signature, run: Run) -> Tensors:
     for member in signature.layout.members:
         for name, leaf in zip(member.output.tensors, run.outputs[member.name].leaves, strict=True):
             values = leaf[np.newaxis] if member.wraps_output else leaf
-            outputs[format_member_output(name, member.member)] = _encode_output(values, specs[name])
+            outputs[format_member_output(name, member.member)] = encode_output(values, specs[name])
     return outputs
 
 
-def _encode_output(values: Array, spec: TensorSpec) -> Array:
+def encode_output(values: Array, spec: TensorSpec) -> Array:
+    """Return an output of a model as its member does."""
     return encode_texts(values) if spec.text else values.astype(spec.numpy)
 
 
@@ -172,7 +160,7 @@ def _name_rule_inputs(signature: Signature, rule: RuleSetup, run: Run) -> Tensor
     return outputs
 
 
-def _stack_results(results: Sequence[Result], specs: Sequence[ItemSpec]) -> Tensors:
+def stack_results(results: Sequence[Result], specs: Sequence[ItemSpec]) -> Tensors:
     """Return the results of some records as the outputs of a request."""
     tensors = {}
     for spec in specs:
@@ -189,132 +177,3 @@ def _convert(values: Array, spec: ItemSpec) -> Array:
     if not values.size and values.ndim != len(spec.shape):
         values = np.zeros([max(size, 0) for size in spec.shape])
     return values.astype(object if spec.text else spec.numpy)
-
-
-def record_cases(
-    plain: PredictEnsemble, signature: Signature, runs: Sequence[Run], traces: Sequence[ProgramTrace]
-) -> tuple[StoredCases, Mapping[str, int]]:
-    """Return the cases of a `predict`, and by member the number of calls that have not fit it.
-
-    Raises:
-        SaveError: The function fails or changes its result when its calls travel as tensors.
-    """
-    recorder = _CaseRecorder(plain, signature)
-
-    def record(row: int) -> StoredRequest:
-        if plain.is_sealed:
-            return _repeat_calls(recorder, runs[row], traces[row])
-        return _record_case(recorder, runs[row])
-
-    # The first request is the one that is profiled, so it must have a call.
-    first, *others = sorted(range(len(runs)), key=lambda row: not traces[row].calls)
-    cases = _limit_cases([record(first)], list(_record_probes(plain, signature)), map(record, others))
-    return cases, recorder.original_calls
-
-
-class _CaseRecorder(Members):
-    """Computes the members' outputs with the user's models, from the rows that the members will get."""
-
-    def __init__(self, plain: PredictEnsemble, signature: Signature) -> None:
-        self.original_calls = Counter[str]()
-        """By member, the calls that have not fit it."""
-        self._plain = plain
-        self._signature = signature
-        specs = list(map(ItemSpec.from_tensor, signature.inputs))
-        routes = list_routes(signature.layout, RowCodec(signature.layout, specs, signature.layout.output_classes))
-        self._router = Router(plain.program.models, routes, plain.program.states)
-        self._batches: list[RowBatch] = []
-        self._latest_member = ""
-        self._is_computing = False
-        """A project has no copy of a tabular model, so the router also sees the calls that compute a member."""
-        example = conform_tensors("save", slice_rows(signature.rows[0], 0, 1), specs, 1)
-        self._example = RowBatch(example, self._predict(MemberCall(example)))
-        """A stored row has the inputs and the outputs of all members, so this one fills in those of the others."""
-
-    def record_case(self, run: Run) -> tuple[StoredRequest, list[Result]]:
-        """Return the request for the record and the results of a run, and the results that a server would compute."""
-        self._batches = []
-        with self._router.install(), self._router.activate(RecordCalls(self)):
-            served = compute_results(self._plain, self._plain.program.call, run.sample)
-        return self._build_request(run), served
-
-    def repeat_calls(self, run: Run, calls: Sequence[TracedCall]) -> tuple[StoredRequest, list[Flat]]:
-        """Like `record_case`, but run only the recorded calls of the record, and return their outputs."""
-        self._batches = []
-        with self._router.install(), self._router.activate(RecordCalls(self)):
-            served = list(map(self._plain.program.repeat_call, calls))
-        return self._build_request(run), served
-
-    def _build_request(self, run: Run) -> StoredRequest:
-        if not self._plain.program.models:  # a replica checks only the requests that have rows
-            self._batches.append(self._example)
-        inputs = encode_sample(self._signature.layout.record, run.sample)
-        return StoredRequest(inputs, _stack_results(run.results, self._signature.results or ()), self._batches)
-
-    def choose_place(self, member: str, size: int) -> Place:
-        """See `Members.choose_place`."""
-        if self._is_computing:
-            return Place.OWN_METHOD
-        self._latest_member = member
-        return Place.MEMBER
-
-    def count_original_call(self) -> None:
-        """See `Members.count_original_call`."""
-        self.original_calls[self._latest_member] += 1
-
-    def predict(self, call: MemberCall) -> Tensors:
-        """See `Members.predict`."""
-        self._is_computing = True
-        try:
-            outputs = self._predict(call)
-        finally:
-            self._is_computing = False
-        self._batches.append(RowBatch(_fill(call.rows, self._example.inputs), _fill(outputs, self._example.outputs)))
-        return outputs
-
-    def _predict(self, call: MemberCall) -> Tensors:
-        specs = {spec.name: spec for spec in self._signature.outputs}
-        outputs = {}
-        for model, layout in zip(self._plain.definition.models, self._signature.layout.members, strict=True):
-            if call.members is not None and layout.member not in call.members:
-                continue
-            for name, values in predict_rows(model.model, layout, call.rows).items():
-                outputs[format_member_output(name, layout.member)] = _encode_output(values, specs[name])
-        return outputs
-
-
-def _fill(tensors: Tensors, example: Tensors) -> Tensors:
-    count = count_rows(tensors)
-    return {name: tensors[name] if name in tensors else pad_rows(row, count) for name, row in example.items()}
-
-
-def _record_case(recorder: _CaseRecorder, run: Run) -> StoredRequest:
-    try:
-        request, served = recorder.record_case(run)
-    except SaveError as error:
-        raise SaveError(f"with the outputs of members, {error}") from error
-    if not have_same_results(run.results, served):
-        raise SaveError("its result changes when the arguments and outputs of its models are sent as tensors")
-    return request
-
-
-def _repeat_calls(recorder: _CaseRecorder, run: Run, trace: ProgramTrace) -> StoredRequest:
-    try:
-        request, outputs = recorder.repeat_calls(run, trace.calls)
-    except Exception as error:  # the user's models may raise anything
-        raise SaveError(f"a recorded call of a model fails with {summarize_error(error)}") from error
-    if not all(map(is_same_output, [call.output for call in trace.calls], outputs)):
-        raise SaveError("the output of a model changes when its arguments and outputs are sent as tensors")
-    return request
-
-
-def _record_probes(plain: PredictEnsemble, signature: Signature) -> Iterator[StoredRequest]:
-    """Yield the requests that fit the members. Any other would make each replica run an own method at its start."""
-    recorder = _CaseRecorder(plain, signature)
-    for run in signature.runs[: signature.verified_runs]:
-        if run.sample.positions:  # it is a record of `data`
-            continue
-        recorder.original_calls.clear()
-        request = plain.prober.attempt(_record_case, recorder, run)
-        if request is not None and not recorder.original_calls:
-            yield request

@@ -18,7 +18,6 @@ from ensemble_runtime.checks import tolerances
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.programs.functions.predict.methods import CALL
 from ensemblectl.saving.errors import DependenceError, SaveError, UnconvertedError
-from ensemblectl.saving.observing.cases import record_cases
 from ensemblectl.saving.observing.observation import Observation, Workspace
 from ensemblectl.saving.observing.observer import observe_program
 from ensemblectl.saving.observing.predict import devices
@@ -27,6 +26,7 @@ from ensemblectl.saving.observing.predict.planning import PlannedMember, plan_me
 from ensemblectl.saving.observing.predict.programs import ImportedProgram, ProgramCopy
 from ensemblectl.saving.observing.predict.recording import Recording, begin_recording, mask_varying
 from ensemblectl.saving.observing.predict.reference import ReferenceResults, run_reference
+from ensemblectl.saving.observing.predict.routed_runs import record_cases
 from ensemblectl.saving.observing.results import compare_results
 from ensemblectl.saving.observing.tracing import ProgramTrace
 from ensemblectl.saving.packing.outside import record_opened_files
