@@ -142,8 +142,6 @@ def _write_folder(
         workspace.progress.show("serving the folder from a new process", is_slow=True)
         with _naming_files(captures, workspace.sample) if project is None else nullcontext():
             check = _verify(writer, spec, cases, warnings, gpu_members, isolation)
-        if isolation is not None:
-            warnings += isolation.list_warnings()
         workspace.progress.show("finding the packages that the code needs")
 
     generated = _read_generated(draft)
@@ -266,6 +264,8 @@ def _verify(
     if check.dated_steps and not plain.is_sealed and not have_expired(plain, writer.observation.runs):
         raise describe_faulty_steps(check.dated_steps)
     warnings += map(describe_flips, check.flips)
+    if isolation is not None:
+        warnings += isolation.list_warnings()
     return check
 
 

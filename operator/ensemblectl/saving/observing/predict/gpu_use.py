@@ -25,7 +25,7 @@ from ensemble_runtime.config import Precision
 from ensemble_runtime.programs.functions.predict.methods import ROUTED_METHODS, Method, route_method
 from ensemble_runtime.programs.functions.predict.reachable import Reachable
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.observing.observation import SampleBudget
+from ensemblectl.saving.observing.tracing import SampleBudget
 from ensemblectl.saving.reading.cpu_calls import PRECISIONS, skip_compilation
 
 _PRODUCTS = re.compile(r"mm$|conv(olution|\dd|_)|linear|matmul|einsum|attention|lstm|gru|rnn|transformer")
