@@ -77,7 +77,7 @@ def _immutable(tensors: str) -> Validation:
     )
 
 
-def _excludes(feature: features.EnsembleFeature, other: features.Feature, rule: str, field: str) -> Validation:
+def _excludes(feature: features.EnsembleFeature, other: features.EnsembleFeature, rule: str, field: str) -> Validation:
     """Return a rule that repeats an entry of `features.EXCLUSIONS`, with its message."""
     exclusion = features.find_exclusion(feature, other)
     assert exclusion is not None
