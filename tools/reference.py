@@ -41,7 +41,11 @@ _KUBERNETES_TYPES = (
     "spec.placement.volumeMounts",
     "status.conditions",
 )
-"""Kubernetes documents the fields of these lists, so the page names only the supported ones."""
+"""Kubernetes documents the fields of these types, so the page only names the supported ones."""
+_EVIDENT_TYPES = ("status.problems", "status.lastFailure", "status.avoidedNodes", "status.autoscaling.decisions")
+"""The names of their fields need no description."""
+_INTERNAL_TYPES = ("spec.layers", "spec.transform")
+"""Only the profiler writes these parts of a ModelProfile, and only the planner reads them."""
 _RULE_SHOWN_ELSEWHERE = re.compile(r"cannot be combined with|^missing; (goal|objective) |^file://|^expected pvc://")
 """The messages of rules that the page of combinations, or the description of the field, already states."""
 _METAVARS = {int: "N", float: "NUMBER", Path: "PATH"}
@@ -107,7 +111,7 @@ def _replace_repeated_types(path: str, schema: Schema, first_paths: dict[str, st
         schema: An OpenAPI schema.
         first_paths: The path of each object type that was visited so far, by its definition. It is updated.
     """
-    if path in _KUBERNETES_TYPES:
+    if path in (*_KUBERNETES_TYPES, *_EVIDENT_TYPES, *_INTERNAL_TYPES):
         return _summarize_fields(schema)
     if "items" in schema:
         return {**schema, "items": _replace_repeated_types(f"{path}[]", schema["items"], first_paths)}
@@ -125,12 +129,13 @@ def _replace_repeated_types(path: str, schema: Schema, first_paths: dict[str, st
 
 
 def _summarize_fields(schema: Schema) -> Schema:
-    """Return the schema of a list with the paths of its items' fields in the description, in place of their rows."""
-    paths = [
-        f"`{name}`" for name, child, _ in _walk_fields("", schema["items"]) if "properties" not in _item_schema(child)
-    ]
+    """Return a schema that names its fields in its description, so that they get no rows."""
+    fields = _walk_fields("", _item_schema(schema))
+    paths = [f"`{path}`" for path, child, _ in fields if "properties" not in _item_schema(child)]
     description = f"{schema['description']} Fields: {', '.join(paths)}."
-    return {**schema, "description": description, "items": {"type": "object"}}
+    if "items" in schema:
+        return {**schema, "description": description, "items": {"type": "object"}}
+    return {"type": "object", "description": description}
 
 
 def _render_sections(path: str, schema: Schema, prefix: str) -> Iterator[str]:

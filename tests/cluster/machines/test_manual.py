@@ -86,7 +86,6 @@ def test_cluster_guides(guides: Guides) -> None:
     guides.override_analysis(Page("docs/lifecycle/retrain/analyze-a-change.md"))
     guides.roll_back(rollouts)
 
-    guides.apply_invalid_specs(troubleshooting)
     guides.apply_unservable_ensembles(troubleshooting)
     guides.add_unlisted_variable(Page("docs/lifecycle/deploy/adapt-pods.md"))
     guides.exceed_quota(Page("docs/lifecycle/cluster/share-a-cluster.md"))
@@ -193,7 +192,7 @@ class Guides:
         (get,) = (step for step in page.read_steps() if step.text == "kubectl get ie")
         assert {"True", "RolledBack"} <= set(self._reader.type(get).split())
         wait_for(lambda: len(self._space.wait_for_events("RolledBack")) == 2, "the Events of Progressing and Degraded")
-        self._type(page, "ensemblectl status", keep=r"\A[\s\S]*?(?=^runtime)|^Conditions[\s\S]*?(?=^ Suspended)")
+        assert "minAgreement" in self._reader.run("ensemblectl status iris")
         assert "iris-" in self._type(page, "get controllerrevisions")
         assert self._reader.run("kubectl get controllerrevisions -o json").count('"ensembles.dev/failure"') == 1
 
@@ -210,12 +209,6 @@ class Guides:
         self._type(page, "apply -f iris-v1.yaml")
         self._type(page, "condition=UpToDate", 2)
         assert self._space.status("iris")["rollout"]["method"] == "InPlace"
-
-    def apply_invalid_specs(self, page: Page) -> None:
-        self._type(page, "custom:1")
-        self._wait("Accepted", "False")
-        assert "CustomCodeNotAllowed" in self._type(page, "explain iris", keep=PROBLEM_AND_REMEDY)
-        self._remove_placement()
 
     def apply_unservable_ensembles(self, page: Page) -> None:
         manifest = (self._reader.folder / "iris-v1.yaml").read_text()

@@ -145,7 +145,7 @@ def test_web_app(reader: Reader) -> None:
     (reader.folder / "examples").unlink()  # the guide starts in an empty folder
     reader.type(page.find("python train.py"))
 
-    report = reader.type(page.find("ensemblectl save"), keep=r"(?s)^saved .*")
+    report = reader.type(page.find("ensemblectl save"))
     assert "linear, trees: its calls of `predict` are planned" in report
     reader.type(page.find("ensemblectl up"))
     assert json.loads(reader.type(page.find("curl")))["estimate"] == pytest.approx(208.5, abs=1)

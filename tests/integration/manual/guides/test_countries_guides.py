@@ -33,7 +33,7 @@ def test_verify(countries: Reader) -> None:
     page = Page("docs/lifecycle/verify/verify.md")
 
     assert "4 of 4" in countries.type(page.find("--verbose"))
-    countries.type(page.find("notebook-weighted.csv"), exit_code=79)
+    countries.type(page.find("notebook-weighted.csv"), exit_code=79, keep=r"^\(ensemble\):[\s\S]*")
     countries.type(page.find("--write"))
     assert "ensemble.samples.npz" in (countries.folder / "ensemble.yaml").read_text()
 
@@ -57,7 +57,7 @@ def test_prediction_log(countries: Reader) -> None:
     countries.stop()
     assert "output_probabilities@xgb" in countries.type(page.find("read_parquet"))
     countries.type(page.find("outcomes"))
-    assert "564 rows" in countries.type(page.find("--write"))
+    assert "564 rows" in countries.type(page.find("--write"), keep=r"\A[\s\S]*?^ xgb .*|^the weights")
     countries.type(page.find("ensemblectl init"))
     assert "agree" in countries.type(page.find("--baseline"), keep=r"^Compared with.*\n.*")
 

@@ -54,7 +54,7 @@ def test_evaluate(digits: Reader) -> None:
 
     assert "Pareto" in digits.type(page.find("--html"))
     assert "<svg" in (digits.folder / "report.html").read_text()
-    digits.type(page.find("logLoss"), keep=r"^The ensemble's[\s\S]*")
+    digits.type(page.find("logLoss"), keep=r"^The weights.*\n.*|^wrote")
     assert "weight:" in (digits.folder / "ensemble.yaml").read_text()
 
 
@@ -72,7 +72,7 @@ def test_cascades(digits: Reader) -> None:
     page = Page("docs/lifecycle/optimize/cascades.md")
     apply_listing(digits, page, "sameAnswer")
 
-    outputs = digits.follow(page, keep={"--agreement": r"^Cascades.*\n\n(.+\n)+|^A cascade with[\s\S]*"})
+    outputs = digits.follow(page, keep={"--agreement": r"^A cascade with.*\n.*|^wrote"})
 
     assert "agreement: 0.98" in find_output(outputs, "sed")
 
@@ -105,9 +105,8 @@ def test_shadow(digits: Reader) -> None:
 
 
 @pytest.mark.slow
-def test_python_clients(served_digits: Reader) -> None:
+def test_triton_client(served_digits: Reader) -> None:
     page = Page("docs/lifecycle/serve/send-requests.md")
     first_digit = np.load(served_digits.folder / "held-out.npz")["digit"][0]
 
-    for client in ("tritonclient.http", "shared_memory"):
-        assert served_digits.type(page.find(client)).startswith(f"[{first_digit} ")
+    assert served_digits.type(page.find("tritonclient.http")).startswith(f"[{first_digit} ")

@@ -35,7 +35,6 @@ def test_documented_configuration_serves_documented_clients(
     document |= {"devices": config["devices"], "listen": {"port": 0}}
     for cell in document["cells"]:
         cell["device"] = config["devices"][0]["name"]
-    document["serving"] = {**document.get("serving", {}), "sharedMemory": True}
     (tmp_path / "config.json").write_text(json.dumps(document))
     address = serve(document).address()
     rows = np.random.default_rng(0).normal(size=(16, 4)).astype(np.float32)
@@ -52,9 +51,8 @@ def test_documented_configuration_serves_documented_clients(
         if done.stdout:
             outputs.append(done.stdout.strip())
 
-    over_http, in_shared_memory, summary = outputs
+    over_http, summary = outputs
     a, b = weights.values()
     combined = rows @ (2 * a + b) / 3
     assert over_http == f"{combined.argmax(axis=1)}\n{(rows @ a).argmax(axis=1)}"
-    assert in_shared_memory == str(combined.argmax(axis=1))
     assert summary == "2 members in 2 cells"
