@@ -331,7 +331,9 @@ def _render_command(command: Any, shared_parameters: Sequence[Parameter]) -> Ite
     if shared_names:
         yield f"[Shared parameters](#shared-parameters): {', '.join(shared_names)}."
     for text in examples:
-        yield "\n".join(["```sh", *(line.strip() for line in text.splitlines() if line.strip()), "```"])
+        # The further examples of `--help` repeat the guides.
+        first_example = text.strip().splitlines()[0]
+        yield f"```sh\n{first_example}\n```"
 
 
 def _render_parameters(parameters: Iterable[Parameter]) -> str:

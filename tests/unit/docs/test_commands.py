@@ -50,6 +50,16 @@ def test_kubectl_plugin_command_parses(command: Command) -> None:
     accept(KUBECTL_PLUGIN, command.words[2:])
 
 
+def test_examples_in_the_help_parse() -> None:
+    """The CLI reference shows only the first example of each command."""
+    texts = [command.help.partition("[bold]Example")[2] for command in ENSEMBLECTL.commands.values()]
+    examples = re.findall(r"^\s*(ensemblectl .+)$", "\n".join(texts), re.MULTILINE)
+
+    assert len(examples) > 50
+    for example in examples:
+        accept(ENSEMBLECTL, Command("--help", example).words[1:])
+
+
 def accept(command: Any, words: list[str]) -> None:
     """Parse as the program does. Arguments may be omitted only in running text."""
     while hasattr(command, "commands") and words:

@@ -62,6 +62,8 @@ FEATURES = {
     "reference/helm-values/": ["DRA"],
 }
 """Pages, and the names by which people search for them. For a feature that the product lacks, a page must say so."""
+MAX_WORDS = 100_000
+"""The limit of all pages together, including the generated ones, code and outputs."""
 MAX_RANK = 10
 """The number of pages that the theme shows before the reader scrolls for more."""
 SEARCH = """(async (queries) => {
@@ -130,6 +132,11 @@ def test_search_finds_each_feature_by_its_usual_name(site_url: str, tmp_path: Pa
         results = browser.run(f"{SEARCH}({json.dumps(list(expected))})")
     missed = {name: results[name] for name, page in expected.items() if page not in results[name][:MAX_RANK]}
     assert not missed
+
+
+def test_manual_is_within_its_word_limit() -> None:
+    word_count = sum(len(page.read_text().split()) for page in DOCS.rglob("*.md"))
+    assert word_count <= MAX_WORDS, "remove what is repeated, outdated or internal"
 
 
 def test_home_page_links_to_every_page() -> None:
