@@ -126,7 +126,10 @@ def wait_for_children(children: Collection[ChildProcess], seconds: float | None 
         remaining = max(0.0, deadline - time.monotonic())
         readable = wait([child.pipe for child in children], min(remaining, _POLL_SECONDS))
         # A process that the function has started may keep the pipe open after the child's exit.
-        ready = [child for child in children if child.pipe in readable or child.has_exited()]
+        ready = []
+        for child in children:
+            if child.pipe in readable or child.has_exited():
+                ready.append(child)
         if ready or remaining <= _POLL_SECONDS:
             return ready
 

@@ -218,11 +218,15 @@ def init(
     images = None if image is None else ImageInputOptions(_parse_image_size(image), normalize)
     _check_data_options(data, has_labels=labels is not None, explain=explain)
     text_format = parse_data_options("", decimal, encoding, None, resize=False).text_format
+    combination_rule = parse_rule(rule)
+    tasks = _parse_assignments("--task", task or [])
+    class_names = _parse_name_lists("--classes", classes or [])
+    column_names = _parse_name_lists("--columns", columns or [])
     hints = Hints(
-        parse_rule(rule),
-        _parse_assignments("--task", task or []),
-        _parse_name_lists("--classes", classes or []),
-        _parse_name_lists("--columns", columns or []),
+        combination_rule,
+        tasks,
+        class_names,
+        column_names,
         allow_code=allow_code,
         allow_pickle=allow_pickle,
         model=model,
