@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -20,6 +21,7 @@ from ensemblectl.saving.reading.definition import Function, Model
 from ensemblectl.saving.reading.sample import Sample, take_records, to_frame
 from ensemblectl.saving.running.equality import are_same_results, is_padded, is_same_output, is_same_value
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run, is_table
+from ensemblectl.saving.running.side_effects import PreventedEffect, prevent_sending
 
 _MAX_BYTES = 2**30
 """The limit of the functions' results and the members' outputs for all rows."""
@@ -86,7 +88,12 @@ def _run_largest_batch(plain: PlainEnsemble, data: Any, runs: Sequence[Run], war
         keeps_index = plain.definition.predict is None
         batch = Sample(frame.iloc[kept], records=()) if keeps_index else take_records(data, frame, kept.tolist())
         try:
-            largest = plain.run_batch(batch, np.searchsorted(kept, sampled).tolist())
+            # The sample has shown no side effect, but a rare record beyond it may send an alert.
+            with nullcontext() if largest is None else prevent_sending():
+                largest = plain.run_batch(batch, np.searchsorted(kept, sampled).tolist())
+        except PreventedEffect as effect:
+            cause = f"your code {effect} for another one, which was stopped before that"
+            break
         except SaveError as error:
             if largest is None:
                 raise
@@ -99,6 +106,7 @@ def _run_largest_batch(plain: PlainEnsemble, data: Any, runs: Sequence[Run], war
             cause = "more would take too much time or memory"
             break
         kept = np.union1d(np.arange(min(len(frame), _PROGRAM_GROWTH * len(kept))), sampled)
+    assert largest is not None
     checked = f"{len(largest.sample.frame):,} of the {len(frame):,} records"
     warnings.append(f"only {checked} show that the results do not depend on other rows, because {cause}")
     return largest

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import time
 
 import numpy as np
@@ -85,6 +86,21 @@ def test_predict_gets_all_of_data_without_its_index(tmp_path, orders):
 
     report = ensemblectl.save(tmp_path, {"m": MODEL}, predict=predict, data=orders, batched=True, verify=False)
     assert not report.warnings
+
+
+def test_alert_for_a_record_beyond_the_sample_is_stopped(tmp_path, orders):
+    alert = str(tmp_path / "alert")
+    sampled = set(read_sample(orders, SAMPLED)[0].frame.customer)
+    rare = min(set(orders.customer) - sampled)
+
+    def predict(frame):
+        if (frame.customer == rare).any():
+            subprocess.run(["touch", alert], check=True)
+        return frame.amount.tolist()
+
+    report = ensemblectl.save(tmp_path / "saved", predict=predict, data=orders, batched=True, verify=False)
+    assert not (tmp_path / "alert").exists()
+    assert [warning for warning in report.warnings if "of the 2,000 records" in warning and "stopped" in warning]
 
 
 def test_list_of_records_is_checked_as_one_table(tmp_path, orders):
