@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[2]
 OUTPUT = ROOT / "build" / "papers"
 VENV = OUTPUT / "venv"
 EXTRAS = {"full": "gpu", "cuda12": "gpu-cuda12"}
-"""The extra of each image. A test compares these constants with `config.gpu_support`."""
+"""The extra of each image. A test compares these constants with `config.capacity.gpu_support`."""
 CUDA_13_DRIVER = 580
 CUDA_13_CAPABILITY = 7.5
 

@@ -25,7 +25,7 @@ from benchmarks.harness.paced import latencies
 from benchmarks.harness.serving import runtime
 from benchmarks.serving.cascade_members import SIDE, Labels, Rows, convolutional, dense, digits, train
 from ensemble_runtime.config import Cascade, Combination, Datatype, Hosting, Rule, RuntimeConfig, SameAnswer, TensorSpec
-from ensemble_runtime.config.combination import default_stages
+from ensemble_runtime.config.combining.combination import default_stages
 from ensemble_runtime.models.evaluation.selection import MemberPredictions
 from ensemblectl.checking.evaluate.cascade_fitting import CascadeFitter
 from ensemblectl.checking.evaluate.commands import EvaluatedMember

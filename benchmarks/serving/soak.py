@@ -51,7 +51,7 @@ from benchmarks.serving.soak_clients import (
     without_key,
 )
 from ensemble_runtime.config import ApiKeys, Hosting, RuntimeConfig
-from ensemble_runtime.config.sizes import queue_rows
+from ensemble_runtime.config.capacity.sizes import queue_rows
 from ensemble_runtime.server.gateway.service import BUDGET_BODIES
 
 PAUSE = 5.0

@@ -26,7 +26,7 @@ from benchmarks.harness.models import CLASSES, PIXELS
 from benchmarks.harness.servers import free_port
 from benchmarks.harness.serving import runtime
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.sizes import queue_rows
+from ensemble_runtime.config.capacity.sizes import queue_rows
 from ensemble_runtime.util.wire_elements import encode_texts
 
 MOST_ROWS = 4096

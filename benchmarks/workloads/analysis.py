@@ -25,7 +25,7 @@ from benchmarks.workloads.analysis_ensembles import (
     select_live,
 )
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.analysis import Analysis, AnalysisState, AnalysisSums, judge, pool
+from ensemble_runtime.config.rollouts.analysis import Analysis, AnalysisState, AnalysisSums, judge, pool
 from ensemble_runtime.models.evaluation.live_agreement import MirrorResult, VersionComparator
 
 MEMBERS = ("first", "second")

@@ -1,7 +1,7 @@
 """Errors of the client and of local serving, each with its own exit code."""
 
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.util.process import describe_exit
+from ensemble_runtime.util.processes.lifetime import describe_exit
 
 
 class ServerUnreachableError(EnsembleError):

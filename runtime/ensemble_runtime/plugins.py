@@ -5,9 +5,9 @@ Importing this module loads NumPy, but no model library and no server, so the op
 
 from ensemble_runtime.commands.base import Command
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, OutputKind, Precision, Schema, TensorSpec
+from ensemble_runtime.config.combining.rules import RuleTraits
 from ensemble_runtime.config.formats import FormatInfo
 from ensemble_runtime.config.model_description import Signature, TensorSignature
-from ensemble_runtime.config.rules import RuleTraits
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.backends.attributes import ModelAttributes, read_attributes

@@ -22,8 +22,8 @@ from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.revision import RUNTIME_ANNOTATION
-from ensemble_runtime.config.analysis import AnalysisSums, Share
-from ensemble_runtime.config.updates import Update, UpdatePhase, UpdateState
+from ensemble_runtime.config.rollouts.analysis import AnalysisSums, Share
+from ensemble_runtime.config.rollouts.updates import Update, UpdatePhase, UpdateState
 from support.memory_cluster import InProcessScheduler
 from support.sample_objects import Body, ensemble, node, profile
 from support.testbed.kwok import resource_slice

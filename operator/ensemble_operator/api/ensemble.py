@@ -29,14 +29,14 @@ from ensemble_runtime.config import (
     TensorSpec,
 )
 from ensemble_runtime.config.base import Choice, optional
+from ensemble_runtime.config.capacity.gpu_support import list_frameworks
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.explanation import Explanation, check_explanation
 from ensemble_runtime.config.features import check_exclusions
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.gpu_support import list_frameworks
 from ensemble_runtime.config.member import Engines, with_short_labels
 from ensemble_runtime.config.outputs import check_ensemble
 from ensemble_runtime.config.record_columns import check_record_settings
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.config.transforms.spec import (
     MAX_TRANSFORMS,

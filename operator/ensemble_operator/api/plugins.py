@@ -8,8 +8,8 @@ from typing import Any
 from ensemble_operator.api.contradiction import Path
 from ensemble_operator.api.faults import format_unknown_choice
 from ensemble_runtime.config import ModelFormat, Rule
+from ensemble_runtime.config.combining.rules import TRANSFORM_RULE, installed_rules
 from ensemble_runtime.config.formats import installed_formats
-from ensemble_runtime.config.rules import TRANSFORM_RULE, installed_rules
 
 _RULE_PATHS = ("combination.rule", "outputs.*.rule")
 _FORMAT_PATHS = ("members.*.model.format", "members.*.prepare.format", "combination.model.format")

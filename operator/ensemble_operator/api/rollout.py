@@ -10,8 +10,8 @@ from pydantic import Field, PlainValidator, StringConstraints, WithJsonSchema, m
 from ensemble_operator.api.contradiction import refuse
 from ensemble_operator.api.placement import MAX_LABELS, LabelValue
 from ensemble_runtime.config import Schema
-from ensemble_runtime.config.analysis import Analysis
 from ensemble_runtime.config.base import Choice, optional
+from ensemble_runtime.config.rollouts.analysis import Analysis
 
 _MAX_COUNT = 1000
 _PERCENTAGE = r"^(100|[1-9]?[0-9])%$"

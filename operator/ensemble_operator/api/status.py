@@ -9,7 +9,7 @@ from pydantic import ConfigDict, Field, StringConstraints
 
 from ensemble_operator.api.schema import keyed_list
 from ensemble_runtime.config import MAX_MEMBERS, Name, Schema
-from ensemble_runtime.config.analysis import Verdict
+from ensemble_runtime.config.rollouts.analysis import Verdict
 
 Text = Annotated[str, StringConstraints(max_length=1024)]
 LongText = Annotated[str, StringConstraints(max_length=32768)]

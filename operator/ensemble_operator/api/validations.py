@@ -20,9 +20,9 @@ from ensemble_operator.api.profile import ModelProfileSpec
 from ensemble_operator.api.rollout import Rollout
 from ensemble_operator.api.schema import Validation
 from ensemble_runtime.config import Combination, ModelSource, Partition, Serving, TensorSpec, features
+from ensemble_runtime.config.combining.rules import builtin_rules
 from ensemble_runtime.config.explanation import BackgroundFile
 from ensemble_runtime.config.prediction_log import PredictionLog
-from ensemble_runtime.config.rules import builtin_rules
 from ensemble_runtime.config.transforms.spec import TransformFile
 from ensemble_runtime.config.verification import Verification
 

@@ -41,7 +41,7 @@ from ensemble_operator.planner import Plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import list_profile_types
 from ensemble_runtime.config import DeviceKind, Partition
-from ensemble_runtime.config.analysis import Analysis
+from ensemble_runtime.config.rollouts.analysis import Analysis
 from ensemble_runtime.errors import EnsembleError
 
 ObjectKey = tuple[str, str]

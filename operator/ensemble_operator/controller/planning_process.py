@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar
 from ensemble_operator.controller.decision import ClusterState, Decisions
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.optional_dependencies import reduce_garbage_collection
-from ensemble_runtime.util.process import die_with_spawner
+from ensemble_runtime.util.processes.lifetime import die_with_spawner
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")

@@ -13,7 +13,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, Json, StringC
 from ensemble_operator.api.common_metadata import EnsembleDefaults
 from ensemble_operator.inventory.slices import DriverSchema
 from ensemble_operator.manifests.settings import NetworkPeers
-from ensemble_runtime.config.gpu_support import BUILDS, CudaBuild
+from ensemble_runtime.config.capacity.gpu_support import BUILDS, CudaBuild
 from ensemble_runtime.errors import EnsembleError
 
 PREFIX = "ENSEMBLES_"

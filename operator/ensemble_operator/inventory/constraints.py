@@ -14,7 +14,7 @@ from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.gpu_platforms import explain_unsupported_gpu
 from ensemble_operator.inventory.node import Node, Occupant, Taint
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.gpu_support import CudaBuild
+from ensemble_runtime.config.capacity.gpu_support import CudaBuild
 
 Expression = tuple[str, str, tuple[str, ...]]
 """The key, operator and values of a node selector requirement."""

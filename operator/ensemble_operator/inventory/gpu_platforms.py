@@ -9,7 +9,13 @@ from ensemble_operator.api.placement import Placement
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import NodeRecord
 from ensemble_operator.inventory.slices import ResourceSlice
-from ensemble_runtime.config.gpu_support import BUILDS, OTHER_VENDORS_NOTE, CudaBuild, GpuPlatform, select_build
+from ensemble_runtime.config.capacity.gpu_support import (
+    BUILDS,
+    OTHER_VENDORS_NOTE,
+    CudaBuild,
+    GpuPlatform,
+    select_build,
+)
 
 _DRIVER_LABELS = ("nvidia.com/cuda.driver-version.major", "nvidia.com/cuda.driver.major")
 _CAPABILITIES = {"K80": "3.7", "M60": "5.2", "P100": "6.0", "P4": "6.1", "P40": "6.1", "V100": "7.0", "V100S": "7.0"}

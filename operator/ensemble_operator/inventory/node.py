@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Any
 
 from ensemble_operator.inventory.device import Device
-from ensemble_runtime.config.gpu_support import GpuPlatform
+from ensemble_runtime.config.capacity.gpu_support import GpuPlatform
 
 _QUANTITY = re.compile(r"([+-]?[0-9.]+)(?:([eE][+-]?[0-9]+)|(n|u|m|k|Ki|Mi|Gi|Ti|Pi|Ei|M|G|T|P|E))?")
 _QUANTITY_SCALES = {

@@ -17,7 +17,7 @@ from ensemble_operator.manifests.model_volumes import CACHE
 from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.pod import CONFIG_FILE, CONFIG_FOLDER, UPDATE_PATH
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_runtime.config.updates import SIDECARS_VARIABLE, list_fitted_files, list_version_files
+from ensemble_runtime.config.rollouts.updates import SIDECARS_VARIABLE, list_fitted_files, list_version_files
 
 _MILLIS = 100
 _MEMORY_MIB = 384

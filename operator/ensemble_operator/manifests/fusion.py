@@ -12,14 +12,14 @@ from ensemble_operator.planner import PlanMember
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import Combination, DeviceKind, Hosting, OutputKind, TensorSpec
+from ensemble_runtime.config.capacity.sizes import can_share_gpu_process
+from ensemble_runtime.config.combining.stacking import is_stacked
 from ensemble_runtime.config.fusion import (
     can_gain_from_fusion,
     can_sum_outputs,
     estimate_combining_seconds,
     has_large_outputs,
 )
-from ensemble_runtime.config.sizes import can_share_gpu_process
-from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 
 _FUSION_DEVICE_KINDS = {DeviceKind.CPU, DeviceKind.GPU}

@@ -10,7 +10,7 @@ from ensemble_operator.planner.model.gateways import (
     estimate_gateway_rate,
     estimate_json_seconds,
 )
-from ensemble_runtime.config.sizes import row_stride
+from ensemble_runtime.config.capacity.sizes import row_stride
 
 
 def count_required_gateways(spec: EnsembleSpec, plan: Plan, *, is_binary: bool = False) -> int:

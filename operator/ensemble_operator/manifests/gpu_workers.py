@@ -17,7 +17,7 @@ from ensemble_operator.planner import Problem, TransformStage
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import MIB
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.sizes import GPU_CELL_BYTES
+from ensemble_runtime.config.capacity.sizes import GPU_CELL_BYTES
 from ensemble_runtime.config.transforms.functions import GpuNeeds
 from ensemble_runtime.config.transforms.spec import find_functions_options, has_gpu_function, needs_one_worker
 from ensemble_runtime.errors import ManifestError

@@ -12,8 +12,8 @@ from ensemble_operator.api.cpu_types import to_generic_type
 from ensemble_operator.inventory.device import Device, GpuShare
 from ensemble_operator.inventory.unpinned import ANY_NODE
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.config.rollouts.updates import Update
 from ensemble_runtime.config.serving import MAX_TRANSFORM_WORKERS
-from ensemble_runtime.config.updates import Update
 
 MANAGER = "ensemble-operator"
 GROUP = "ensembles.dev"

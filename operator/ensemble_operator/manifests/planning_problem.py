@@ -19,8 +19,8 @@ from ensemble_operator.planner.variants.partitioning import pair_types, possible
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable, list_profile_types
 from ensemble_runtime.config import Combination, DeviceKind, Hosting, Partition
-from ensemble_runtime.config.combination import default_stages, stage_count
-from ensemble_runtime.config.sizes import can_share_gpu_process
+from ensemble_runtime.config.capacity.sizes import can_share_gpu_process
+from ensemble_runtime.config.combining.combination import default_stages, stage_count
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError
 
 MIN_STAGE_RATIO = 0.001

@@ -35,8 +35,8 @@ from ensemble_operator.manifests.resources import Resources, format_memory
 from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.config import DeviceKind, Serving
-from ensemble_runtime.config.shared_decisions import DECISIONS_VARIABLE
-from ensemble_runtime.config.updates import UPDATE_FILE_VARIABLE
+from ensemble_runtime.config.rollouts.shared_decisions import DECISIONS_VARIABLE
+from ensemble_runtime.config.rollouts.updates import UPDATE_FILE_VARIABLE
 from ensemble_runtime.errors import ManifestError
 
 CONFIG_FOLDER = "/etc/ensemble"

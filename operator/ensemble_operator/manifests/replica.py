@@ -63,8 +63,8 @@ from ensemble_operator.manifests.transforms import get_planned_transforms
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.config.pins import to_versions
+from ensemble_runtime.config.rollouts.updates import Update, Version
 from ensemble_runtime.config.transforms.spec import find_app_options
-from ensemble_runtime.config.updates import Update, Version
 
 STACKING = "stacking"
 

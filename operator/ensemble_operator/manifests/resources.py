@@ -20,7 +20,7 @@ from ensemble_operator.manifests.resource_limits import CPU, MEMORY, ResourceLim
 from ensemble_operator.planner import Plan
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import IN_FLIGHT, DeviceKind, RuntimeConfig
-from ensemble_runtime.config.sizes import GPU_CELL_BYTES, shared_memory_bound
+from ensemble_runtime.config.capacity.sizes import GPU_CELL_BYTES, shared_memory_bound
 from ensemble_runtime.config.transforms.spec import BUDGET_BODIES
 
 

@@ -35,8 +35,8 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object, Owner, append_suffix, dump_without_defaults, hash_json
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Member, Schema
-from ensemble_runtime.config.analysis import Verdict
-from ensemble_runtime.config.updates import Version, describe_fixed_change, list_fixed_differences
+from ensemble_runtime.config.rollouts.analysis import Verdict
+from ensemble_runtime.config.rollouts.updates import Version, describe_fixed_change, list_fixed_differences
 
 VersionId = NewType("VersionId", str)
 """Identifies what pods serve: the fields that they are built from, and the model digests."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.planner import TransformStage
 from ensemble_operator.planner.model.problem import RowQueue
-from ensemble_runtime.config.sizes import count_default_queue_rows, row_stride
+from ensemble_runtime.config.capacity.sizes import count_default_queue_rows, row_stride
 from ensemble_runtime.config.transforms.spec import is_batched, keeps_outputs
 
 

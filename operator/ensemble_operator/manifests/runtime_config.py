@@ -30,9 +30,9 @@ from ensemble_operator.manifests.transforms import get_planned_transforms, set_t
 from ensemble_operator.planner import Plan
 from ensemble_runtime import config
 from ensemble_runtime.config import Combination, DeviceKind, Listen, Member, Predictions, Remote, RuntimeConfig, Serving
+from ensemble_runtime.config.combining.stacking import is_stacked
 from ensemble_runtime.config.non_finite import can_pass_non_finite
 from ensemble_runtime.config.serving import MAX_DURATION_MS
-from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.config.transforms.spec import find_app_options
 
 PORT = 8000

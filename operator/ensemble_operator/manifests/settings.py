@@ -13,8 +13,8 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
 from ensemble_operator.manifests.resource_limits import ResourceLimits
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.config.capacity.gpu_support import CudaBuild, GpuPlatform, select_build
 from ensemble_runtime.config.formats import source_info
-from ensemble_runtime.config.gpu_support import CudaBuild, GpuPlatform, select_build
 from ensemble_runtime.util.trust import CERTIFICATES_VARIABLE
 
 USER = 65532

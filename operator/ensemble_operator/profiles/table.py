@@ -11,7 +11,7 @@ from ensemble_operator.api.cpu_types import to_generic_type
 from ensemble_operator.api.profile import ModelProfile, ProfiledLayer, ProfiledTransform
 from ensemble_operator.profiles.profile import Layer, Point, Profile, TransformFacts
 from ensemble_runtime.config import Partition
-from ensemble_runtime.config.batch_sizes import find_largest_useful_size
+from ensemble_runtime.config.capacity.batch_sizes import find_largest_useful_size
 from ensemble_runtime.migrations.profiles import list_stored_device_types
 
 MIB = 2**20

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import ColumnType
-from ensemble_runtime.data.tables.csv_tables import CsvReader
+from ensemble_runtime.data.tables.csv.reader import CsvReader
 from ensemble_runtime.data.tables.parsing import (
     MISSING_VALUES,
     TextColumns,

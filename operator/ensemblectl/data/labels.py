@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_runtime.config import Combination, Datatype, OutputKind, Predictions, TensorSpec
+from ensemble_runtime.config.combining.rules import TRANSFORM_RULE, rule_traits
 from ensemble_runtime.config.member import TEXT_BYTES
-from ensemble_runtime.config.rules import TRANSFORM_RULE, rule_traits
 from ensemble_runtime.config.transforms.spec import has_postprocess, keeps_outputs
 from ensemble_runtime.data.tables.columns import find_columns, normalize_name
 from ensemble_runtime.data.tables.parsing import MISSING_VALUES, parse_number

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.config.stacking import request_inputs
+from ensemble_runtime.config.combining.stacking import request_inputs
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.models.backends.checks import random_rows

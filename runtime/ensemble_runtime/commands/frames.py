@@ -48,8 +48,8 @@ from ensemble_runtime.programs.transforms.worker_interface import (
 from ensemble_runtime.programs.verification.transforms import check_transforms, is_checked_on_requests
 from ensemble_runtime.server.shm.transform_link import PENDING_WORK_SECONDS
 from ensemble_runtime.server.workers.transform.check_process import CheckProcess
-from ensemble_runtime.util.fork_safety import ForkWatch
 from ensemble_runtime.util.logs import release_root_logger
+from ensemble_runtime.util.processes.fork_safety import ForkWatch
 
 _CHECK_SECONDS = 0.05
 """The CPU time of the stored check, after its first request."""

@@ -31,8 +31,8 @@ from ensemble_runtime.config import (
     PartitionObjective,
     TensorSpec,
 )
+from ensemble_runtime.config.capacity.sizes import GPU_CELL_BYTES
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 from ensemble_runtime.data.storage.cache import fetch
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.models.backends.checks import summarize_error

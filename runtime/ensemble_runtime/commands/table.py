@@ -17,9 +17,9 @@ from ensemble_runtime.commands.messages.profiles import MemberRecord, ProfilingP
 from ensemble_runtime.commands.messages.replay import ReplayRequest
 from ensemble_runtime.commands.messages.split import SplitRequest, SplitRows
 from ensemble_runtime.config import Device, RuntimeConfig
-from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding
+from ensemble_runtime.config.capacity.gpu_support import FRAMEWORKS, Finding
+from ensemble_runtime.config.rollouts.updates import UPDATE_FILE_VARIABLE
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
-from ensemble_runtime.config.updates import UPDATE_FILE_VARIABLE
 from ensemble_runtime.util.registry import Registry
 
 _PINS = Option(

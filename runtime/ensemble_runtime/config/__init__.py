@@ -32,7 +32,7 @@ from ensemble_runtime.config.base import (
     Spread,
     TruncationSide,
 )
-from ensemble_runtime.config.combination import Cascade, Combination
+from ensemble_runtime.config.combining.combination import Cascade, Combination
 from ensemble_runtime.config.member import (
     Detection,
     Engines,

@@ -8,7 +8,7 @@ from typing import Annotated
 from pydantic import Field, StringConstraints
 
 from ensemble_runtime.config.base import Schema
-from ensemble_runtime.config.combination import FieldError
+from ensemble_runtime.config.combining.combination import FieldError
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.record_columns import has_scalar_keys, list_record_keys
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec

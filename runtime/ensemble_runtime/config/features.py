@@ -15,10 +15,10 @@ from itertools import product
 from pydantic import ValidationError
 
 from ensemble_runtime.config.base import OutputKind, Precision, format_path
-from ensemble_runtime.config.combination import FieldError, select_cascade_rule
+from ensemble_runtime.config.combining.combination import FieldError, select_cascade_rule
+from ensemble_runtime.config.combining.rules import RuleTraits, is_installed, rule_traits
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.member import Member, TensorSpec
-from ensemble_runtime.config.rules import RuleTraits, is_installed, rule_traits
 from ensemble_runtime.config.transforms.spec import Transformable, find_app_options, has_side_effects
 from ensemble_runtime.util.registry import PluginError
 

@@ -16,11 +16,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from ensemble_runtime.config.base import Datatype, DeviceKind
-from ensemble_runtime.config.combination import Combination
+from ensemble_runtime.config.combining.combination import Combination
+from ensemble_runtime.config.combining.stacking import is_stacked
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.outputs import is_plain_mean
 from ensemble_runtime.config.runtime_config import RuntimeConfig
-from ensemble_runtime.config.stacking import is_stacked
 
 MAX_LAYERS, LAYER_DIGITS = 64, 12
 """The most layers in a profile, and the length of their digests. They must fit into a pod's termination message."""

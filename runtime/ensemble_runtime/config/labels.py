@@ -10,8 +10,8 @@ import re
 from collections.abc import Sequence
 
 from ensemble_runtime.config.base import Datatype, OutputKind, Predictions
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.member import TensorSpec
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.spec import Transformable, derive_request_signature, keeps_outputs
 
 LABEL_PARAMETER = "return_label"

@@ -6,8 +6,8 @@ because no built-in elementwise rule hides a NaN; see `combine.rules.base`.
 
 from __future__ import annotations
 
-from ensemble_runtime.config.combination import Combination
-from ensemble_runtime.config.rules import BUILTIN_TRAITS
+from ensemble_runtime.config.combining.combination import Combination
+from ensemble_runtime.config.combining.rules import BUILTIN_TRAITS
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import Transformable
 

@@ -6,11 +6,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
 from ensemble_runtime.config.base import Datatype, OutputKind, Predictions, Rule
-from ensemble_runtime.config.combination import Combination, FieldError, check_cascade, check_classes, check_inputs
+from ensemble_runtime.config.combining.combination import (
+    Combination,
+    FieldError,
+    check_cascade,
+    check_classes,
+    check_inputs,
+)
+from ensemble_runtime.config.combining.rules import TRANSFORM_RULE, builtin_rules, is_installed, rule_traits
+from ensemble_runtime.config.combining.stacking import check_stacking
 from ensemble_runtime.config.member import CLASSIFYING_KINDS, Detection, Member, TensorSpec
-from ensemble_runtime.config.rules import TRANSFORM_RULE, builtin_rules, is_installed, rule_traits
 from ensemble_runtime.config.serving import Serving
-from ensemble_runtime.config.stacking import check_stacking
 
 BOX_COLUMNS = 6
 """The columns of a detection: x1, y1, x2, y2, score and class."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from math import prod
 
-from ensemble_runtime.config.combination import FieldError
+from ensemble_runtime.config.combining.combination import FieldError
 from ensemble_runtime.config.labels import list_labels
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.serving import MlflowPredictions

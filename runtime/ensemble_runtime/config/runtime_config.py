@@ -18,14 +18,14 @@ from ensemble_runtime.config.base import (
     format_path,
     optional,
 )
-from ensemble_runtime.config.combination import Combination
+from ensemble_runtime.config.combining.combination import Combination
+from ensemble_runtime.config.combining.stacking import is_stacked
 from ensemble_runtime.config.explanation import Explanation, check_explanation
 from ensemble_runtime.config.features import check_exclusions
 from ensemble_runtime.config.member import Member, TensorSpec, with_short_labels
 from ensemble_runtime.config.outputs import check_ensemble, combined_spec
 from ensemble_runtime.config.record_columns import check_record_settings
 from ensemble_runtime.config.serving import Serving
-from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.config.transforms.spec import (
     MAX_TRANSFORMS,

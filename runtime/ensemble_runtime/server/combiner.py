@@ -20,11 +20,11 @@ from operator import itemgetter
 import numpy as np
 
 from ensemble_runtime.checks.samples import read_samples
+from ensemble_runtime.config.capacity.sharding import shard_summed_members
+from ensemble_runtime.config.combining.rules import rule_traits
+from ensemble_runtime.config.combining.stacking import is_stacked
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.outputs import compared_output
-from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.config.sharding import shard_summed_members
-from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.data.storage.cache import FetchedModel, verified_path
 from ensemble_runtime.errors import EnsembleError

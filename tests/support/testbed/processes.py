@@ -48,7 +48,7 @@ class Program:
         leash = ["setpriv", "--pdeathsig", "KILL", "--"] if shutil.which("setpriv") else []
         preexec_fn = None
         if self._command[0] == sys.executable:  # `warm_start` can fork it, but not behind setpriv
-            from ensemble_runtime.util.process import die_with_parent
+            from ensemble_runtime.util.processes.lifetime import die_with_parent
 
             leash = []
             preexec_fn = partial(die_with_parent, os.getpid())

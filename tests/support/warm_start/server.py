@@ -163,7 +163,7 @@ def _build_schemas(base: type) -> None:
 
 def main(name: str, descriptor: str) -> None:
     # The programs call this themselves, before their imports. A fork gets the environment of its launch instead.
-    import_module("ensemble_runtime.util.thread_defaults").set_thread_defaults()
+    import_module("ensemble_runtime.util.processes.thread_defaults").set_thread_defaults()
     del sys.path[0]  # the folder of the tests
     gc.disable()
     for module in MODULES[name]:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_runtime.config.gpu_support import BUILDS, CudaBuild, GpuPlatform, format_install_command
+from ensemble_runtime.config.capacity.gpu_support import BUILDS, CudaBuild, GpuPlatform, format_install_command
 from support.gpu import wheels
 
 ROOT = Path(__file__).parents[3]

@@ -20,7 +20,7 @@ import pytest
 import torch
 
 from ensemble_operator.planner import make_plan
-from ensemble_runtime.config.gpu_support import BUILDS, FRAMEWORKS, GpuPlatform, select_build
+from ensemble_runtime.config.capacity.gpu_support import BUILDS, FRAMEWORKS, GpuPlatform, select_build
 
 ROOT = Path(__file__).parents[3]
 MODULES = ("ensembles", "experiment", "install", "networks", "parts", "report", "runner")

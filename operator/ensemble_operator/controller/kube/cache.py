@@ -15,7 +15,7 @@ from ensemble_operator.inventory.gpu_platforms import read_gpu_platform
 from ensemble_operator.inventory.node import NodeRecord
 from ensemble_operator.manifests.resource_limits import merge_limits
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_runtime.config.gpu_support import GpuPlatform
+from ensemble_runtime.config.capacity.gpu_support import GpuPlatform
 
 _MAX_DELETED_UIDS = 50_000
 

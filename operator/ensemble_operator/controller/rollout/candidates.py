@@ -20,7 +20,7 @@ from ensemble_operator.manifests.revision import (
     check_rollout_settings,
     hash_version,
 )
-from ensemble_runtime.config.updates import (
+from ensemble_runtime.config.rollouts.updates import (
     explain_unavailable_analysis,
     has_new_transform_files,
     list_fitted_files,

@@ -51,8 +51,15 @@ from ensemble_operator.manifests.revision import (
 )
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
-from ensemble_runtime.config.analysis import Analysis, AnalysisState, judge, pool
-from ensemble_runtime.config.updates import InPlaceChange, Update, UpdatePhase, UpdateState, Version, check_in_place
+from ensemble_runtime.config.rollouts.analysis import Analysis, AnalysisState, judge, pool
+from ensemble_runtime.config.rollouts.updates import (
+    InPlaceChange,
+    Update,
+    UpdatePhase,
+    UpdateState,
+    Version,
+    check_in_place,
+)
 from ensemble_runtime.errors import EnsembleError
 
 _KILLED = 137

@@ -147,7 +147,7 @@ from ensemble_operator.manifests.revision import SpecRevision
 from ensemble_operator.planner import Problem
 from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.gpu_support import CudaBuild
+from ensemble_runtime.config.capacity.gpu_support import CudaBuild
 from ensemble_runtime.errors import EnsembleError
 
 logger = logging.getLogger(__name__)

@@ -30,8 +30,8 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.config.call_outcomes import Calls, find_main_reason, measure_accelerated_share
-from ensemble_runtime.config.shared_decisions import select_valid_decisions
-from ensemble_runtime.config.updates import UpdateState
+from ensemble_runtime.config.rollouts.shared_decisions import select_valid_decisions
+from ensemble_runtime.config.rollouts.updates import UpdateState
 from ensemble_runtime.config.verification import VerificationState
 
 MIN_ROWS = 10_000

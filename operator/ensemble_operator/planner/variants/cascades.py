@@ -16,7 +16,7 @@ from ensemble_operator.planner.model.plan import Plan, rank_by_objective
 from ensemble_operator.planner.model.problem import Problem
 from ensemble_operator.planner.model.throughput import solve_steady_state
 from ensemble_operator.planner.variants.solver import Solver, try_solve
-from ensemble_runtime.config.combination import default_stages
+from ensemble_runtime.config.combining.combination import default_stages
 from ensemble_runtime.errors import EnsembleError
 
 Loads = tuple[float, ...]

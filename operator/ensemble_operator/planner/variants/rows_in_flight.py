@@ -17,7 +17,7 @@ from ensemble_operator.planner.model.plan import Plan, rank_by_objective, round_
 from ensemble_operator.planner.model.problem import PlanMember, Problem
 from ensemble_operator.planner.variants.solver import Solver, try_solve
 from ensemble_operator.profiles.profile import Point
-from ensemble_runtime.config.sizes import count_window_rows
+from ensemble_runtime.config.capacity.sizes import count_window_rows
 
 _MIN_GAIN = 1.03
 """Cells whose batches outlast the window delay requests, so they must raise the rate by this factor."""

@@ -12,8 +12,8 @@ import numpy as np
 from ensemble_runtime.checks.tolerances import RECOMBINED
 from ensemble_runtime.commands.base import DEFAULT_CACHE
 from ensemble_runtime.config import Member, OutputKind, Predictions, RuntimeConfig, TensorSpec
-from ensemble_runtime.config.combination import can_cascade, default_stages
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.combination import can_cascade, default_stages
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.errors import DataError, ManifestError
 from ensemble_runtime.models.combine.class_scores import ClassScores
 from ensemble_runtime.models.combine.links import apply_link

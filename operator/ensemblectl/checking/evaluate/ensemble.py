@@ -18,9 +18,9 @@ from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.planner import Plan
 from ensemble_runtime.commands.base import parse_request
 from ensemble_runtime.config import Cascade, OutputKind, SameAnswer, TensorSpec
+from ensemble_runtime.config.combining.rules import rule_traits
+from ensemble_runtime.config.combining.stacking import is_stacked
 from ensemble_runtime.config.outputs import combined_spec, joins_quantiles
-from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.config.stacking import is_stacked
 from ensemble_runtime.config.transforms.spec import has_postprocess, keeps_outputs
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.npz import write_npz

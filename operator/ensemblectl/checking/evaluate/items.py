@@ -20,8 +20,8 @@ from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import OutputKind, Rule, TensorSpec
-from ensemble_runtime.config.rules import rule_traits
-from ensemble_runtime.config.stacking import is_stacked
+from ensemble_runtime.config.combining.rules import rule_traits
+from ensemble_runtime.config.combining.stacking import is_stacked
 from ensemble_runtime.config.transforms.spec import has_postprocess, has_side_effects
 from ensemble_runtime.errors import DataError
 from ensemblectl.clients.gateway.inference import InferenceResult, RequestSender, split_rows

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.config import Cascade, Certainty
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.errors import DataError
 from ensemblectl.checking.evaluate.rendering import (
     has_better_weights,

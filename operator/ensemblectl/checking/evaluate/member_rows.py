@@ -15,7 +15,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_runtime.commands.messages.split import SplitRequest
 from ensemble_runtime.config import OutputKind, TensorSpec
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.transforms.base import format_member_output, is_member_output
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import has_postprocess, has_side_effects

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import numpy as np
 
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.models.evaluation.agreement import CONFIDENCE, OutputAgreement, Outputs, find_finite_rows
 from ensemble_runtime.models.evaluation.metrics import Array

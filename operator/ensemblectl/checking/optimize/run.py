@@ -13,7 +13,7 @@ import numpy as np
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_runtime.commands.base import parse_request
 from ensemble_runtime.config import Member, RuntimeConfig, features
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.transforms.spec import has_postprocess, keeps_outputs
 from ensemble_runtime.errors import DataError
 from ensemblectl.checking.optimize.commands import OPTIMIZE, OptimizationRequest

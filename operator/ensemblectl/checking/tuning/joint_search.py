@@ -15,7 +15,7 @@ from itertools import product
 import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.models.evaluation.agreement import OutputAgreement, Outputs
 from ensemblectl.checking.tuning.cascade_tuning import CascadeTuner, Estimate, choose_tuner
 from ensemblectl.checking.tuning.configurations import Configuration, MemberOption, Selection, Simulator, find_frontier

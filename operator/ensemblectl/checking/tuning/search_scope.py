@@ -8,9 +8,9 @@ from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.config import Cascade, RuntimeConfig, SameAnswer
-from ensemble_runtime.config.combination import check_cascade
+from ensemble_runtime.config.combining.combination import check_cascade
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.features import CASCADE, explain_exclusion
-from ensemble_runtime.config.rules import rule_traits
 from ensemblectl.util.choices import SearchPart
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_runtime.config.stacking import is_stacked
+from ensemble_runtime.config.combining.stacking import is_stacked
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.checking.tuning.client import MAX_ROW_BYTES, build_config, prepare_request, run_command
 from ensemblectl.checking.tuning.commands import RECALL

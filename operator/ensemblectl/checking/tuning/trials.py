@@ -22,8 +22,8 @@ from ensemble_runtime.commands.profiling.processes import (
 )
 from ensemble_runtime.config import Device, DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.config.calibration import TensorRange
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.member import Engines
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.data.storage.cache import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.data.tables.unknown_categories import Reports, collect_unknown_categories, find_unknown_rows
 from ensemble_runtime.errors import DataError, EnsembleError

@@ -11,7 +11,7 @@ from ensemble_runtime.checks.comparison import Comparison
 from ensemble_runtime.checks.tolerances import Tolerance
 from ensemble_runtime.commands.base import CACHE, Command
 from ensemble_runtime.config.base import Schema
-from ensemble_runtime.config.combination import Combination
+from ensemble_runtime.config.combining.combination import Combination
 from ensemble_runtime.config.member import Member, TensorSpec
 from ensemble_runtime.config.transforms.spec import TransformSpec
 

@@ -17,7 +17,7 @@ from ensemble_runtime.commands.base import Command, Request, Result
 from ensemble_runtime.config import Schema
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.memory_files import create_memory_file
-from ensemble_runtime.util.process import crash_hint, describe_exit
+from ensemble_runtime.util.processes.lifetime import crash_hint, describe_exit
 from ensemblectl.clients.host.pool import HOSTS
 from ensemblectl.clients.host.preloading import find_libraries
 from ensemblectl.clients.host.process import HostedProcess, Interpreter

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
-from ensemble_runtime.util.process import adopt_orphans
+from ensemble_runtime.util.processes.lifetime import adopt_orphans
 from ensemblectl.clients.host.libraries import Libraries
 from ensemblectl.clients.host.process import Host, HostedProcess, Interpreter
 from ensemblectl.clients.host.protocol import ForkRequest

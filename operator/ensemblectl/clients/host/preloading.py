@@ -20,7 +20,7 @@ from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.config.transforms.spec import Transformable, TransformSpec, can_run_in_place
 from ensemble_runtime.data.saved_objects import list_saved_libraries, may_hold_estimator
 from ensemble_runtime.data.storage.named_libraries import list_named_libraries
-from ensemble_runtime.util.shared_imports import FORK_SAFE_PACKAGES
+from ensemble_runtime.util.processes.shared_imports import FORK_SAFE_PACKAGES
 from ensemblectl.clients.host.libraries import Libraries
 
 _Part = TypeVar("_Part")

@@ -20,7 +20,7 @@ from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from ensemble_runtime.util.process import die_with_parent
+from ensemble_runtime.util.processes.lifetime import die_with_parent
 from ensemblectl.clients.host.libraries import Libraries
 from ensemblectl.clients.host.protocol import GROUP_SIGNALS, ForkRequest
 

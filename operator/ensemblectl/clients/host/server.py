@@ -19,9 +19,9 @@ from multiprocessing.connection import Connection, wait
 from typing import NoReturn
 
 from ensemble_runtime.util.optional_dependencies import preload, reduce_garbage_collection
-from ensemble_runtime.util.process import die_with_parent
-from ensemble_runtime.util.shared_imports import preload_libraries, reseed_libraries
-from ensemble_runtime.util.thread_defaults import set_thread_defaults
+from ensemble_runtime.util.processes.lifetime import die_with_parent
+from ensemble_runtime.util.processes.shared_imports import preload_libraries, reseed_libraries
+from ensemble_runtime.util.processes.thread_defaults import set_thread_defaults
 from ensemble_runtime.util.trust import trust_private_authorities
 from ensemblectl.clients.host.protocol import DESCRIPTOR_COUNT, GROUP_SIGNALS, ForkRequest
 

@@ -25,7 +25,7 @@ from ensemble_operator.manifests.pod import Workload, build_device_request, buil
 from ensemble_operator.manifests.profiling import GPU_PROFILER_BYTES
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, Resources
 from ensemble_operator.manifests.settings import USER, PodSettings
-from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding, select_build
+from ensemble_runtime.config.capacity.gpu_support import FRAMEWORKS, Finding, select_build
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.clients.cluster import Cluster, KubeObject, get_status
 from ensemblectl.cluster.doctor.gpu_types import PLACEMENT_REMEDY, GpuGroup, find_gpu_groups

@@ -17,7 +17,7 @@ from ensemble_operator.inventory.pools import add_pool_gpu_labels, add_pool_pric
 from ensemble_operator.inventory.slices import DRIVERS, parse_slice
 from ensemble_operator.inventory.static import StaticInventory
 from ensemble_operator.profiles.table import MIB
-from ensemble_runtime.config.gpu_support import Finding, GpuPlatform
+from ensemble_runtime.config.capacity.gpu_support import Finding, GpuPlatform
 from ensemblectl.clients.cluster import Cluster
 
 PLACEMENT_REMEDY = "change the Helm value tests.gpu.placement, which can also exclude nodes"

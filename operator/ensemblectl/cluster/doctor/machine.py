@@ -13,8 +13,8 @@ from ensemble_runtime import config
 from ensemble_runtime.commands.messages.profiling import EngineCheckRequest
 from ensemble_runtime.commands.table import DOCTOR, ENGINES
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.gpu_support import Finding, explain_unsupported_system
-from ensemble_runtime.config.sizes import shared_memory_bound
+from ensemble_runtime.config.capacity.gpu_support import Finding, explain_unsupported_system
+from ensemble_runtime.config.capacity.sizes import shared_memory_bound
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.clients.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.cluster.doctor.serving import check_serving

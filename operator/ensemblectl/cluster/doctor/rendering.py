@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ensemble_runtime.config.gpu_support import Finding
+from ensemble_runtime.config.capacity.gpu_support import Finding
 
 _INDENT = 8
 

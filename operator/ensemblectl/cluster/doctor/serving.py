@@ -30,7 +30,7 @@ from ensemble_runtime.config import (
     Rule,
     RuntimeConfig,
 )
-from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding
+from ensemble_runtime.config.capacity.gpu_support import FRAMEWORKS, Finding
 from ensemble_runtime.errors import EnsembleError
 from ensemblectl.clients.gateway.inference import predict
 from ensemblectl.clients.gateway.load_generator import LoadOptions, generate_load

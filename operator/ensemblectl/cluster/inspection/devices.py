@@ -24,7 +24,7 @@ from ensemble_operator.inventory.usage import (
 from ensemble_operator.manifests.labels import ENSEMBLE, parse_devices
 from ensemble_operator.profiles.table import MIB
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.gpu_support import BUILDS, FRAMEWORKS
+from ensemble_runtime.config.capacity.gpu_support import BUILDS, FRAMEWORKS
 from ensemblectl.clients.cluster import Cluster, KubeObject, get_status
 from ensemblectl.errors import ServerRefusedError
 from ensemblectl.util.reports.terminal import titled_table

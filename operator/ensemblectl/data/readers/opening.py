@@ -10,7 +10,7 @@ from itertools import chain, islice
 from typing import IO, Any
 
 from ensemble_runtime.data.tables.batches import TableReader
-from ensemble_runtime.data.tables.csv_tables import CsvReader
+from ensemble_runtime.data.tables.csv.reader import CsvReader
 from ensemble_runtime.data.tables.decoding import decode_lines
 from ensemble_runtime.data.tables.parsing import Warn
 from ensemble_runtime.errors import DataError

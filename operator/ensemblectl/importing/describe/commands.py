@@ -9,8 +9,8 @@ from pydantic import Field
 
 from ensemble_runtime.commands.base import CACHE, Command, Option
 from ensemble_runtime.config.base import RuleName, Schema
+from ensemble_runtime.config.combining.rules import DEFAULT_RULE
 from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest, ResolvedModel
-from ensemble_runtime.config.rules import DEFAULT_RULE
 
 
 class UnpackRequest(Schema):

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import TypeVar
 
+from ensemble_runtime.config.combining.rules import DEFAULT_RULE
 from ensemble_runtime.config.model_description import DescribedModel, SampleColumn, Signature, TensorSignature, TrialRun
-from ensemble_runtime.config.rules import DEFAULT_RULE
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemblectl.importing.init.tasks import TaskOptions
 

@@ -17,13 +17,13 @@ from pydantic import TypeAdapter, ValidationError
 from ensemble_operator.api.ensemble import InferenceEnsemble, ServiceName
 from ensemble_operator.api.manifest import Manifest, load_manifest
 from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource, Truncation
+from ensemble_runtime.config.combining.rules import DEFAULT_RULE, installed_rules, rule_traits
 from ensemble_runtime.config.model_description import (
     DescriptionRequest,
     ResolvedModel,
     TokenizerInfo,
 )
 from ensemble_runtime.config.pins import Pins, restore_versions
-from ensemble_runtime.config.rules import DEFAULT_RULE, installed_rules, rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.util.filesystems import is_bucket_uri
 from ensemblectl.clients.host.client import run_runtime_command

@@ -13,8 +13,8 @@ from typing import Any
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.schema import structural
 from ensemble_runtime.config import Precision, Predictions, TensorSpec, Truncation
+from ensemble_runtime.config.combining.rules import DEFAULT_RULE, rule_traits
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.rules import DEFAULT_RULE, rule_traits
 from ensemblectl.importing.authoring.manifest import Commented, format_manifest
 from ensemblectl.importing.init.signature import EnsembleSignature, MemberOverrides
 from ensemblectl.importing.init.tensors import EnsembleTensor

@@ -6,7 +6,7 @@ import tempfile
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from ensemble_runtime.config.stacking import is_stacked
+from ensemble_runtime.config.combining.stacking import is_stacked
 from ensemble_runtime.integrations.autogluon.options import AutoGluonOptions
 from ensemble_runtime.util.npz import write_npz
 from ensemblectl.checking.verify.commands import MemberCheck, UnverifiedReason

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, TORCH_BYTES, compute_body_bytes
 from ensemble_runtime.config import IN_FLIGHT, Serving
+from ensemble_runtime.config.capacity.sizes import GPU_CELL_BYTES, MAX_ARENA_BYTES
 from ensemble_runtime.config.serving import MAX_DURATION_MS, MAX_TIMEOUT_MS
-from ensemble_runtime.config.sizes import GPU_CELL_BYTES, MAX_ARENA_BYTES
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.integrations.nnunet.formats import FORMATS
 from ensemble_runtime.integrations.nnunet.memory import NetworkSize, ScanSize, estimate_scan_bytes

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from ensemble_runtime.config import Datatype, OutputKind, Rule
+from ensemble_runtime.config.combining.rules import DEFAULT_RULE
 from ensemble_runtime.config.model_description import TensorSignature
-from ensemble_runtime.config.rules import DEFAULT_RULE
 from ensemblectl.importing.init.evidence import Hints, InspectedModel
 from ensemblectl.importing.init.generate import ImageInputOptions
 from ensemblectl.importing.init.preprocessing.image_graph import ImageGraph

@@ -24,9 +24,9 @@ from ensemble_runtime.commands.messages.profiling import CheckRequest, DeviceReq
 from ensemble_runtime.commands.table import CHECK, FETCH, LENGTHS, PROBE
 from ensemble_runtime.config import DeviceKind, Member, Rule, Schema, TensorSpec
 from ensemble_runtime.config.base import format_path
-from ensemble_runtime.config.gpu_support import FRAMEWORKS, list_frameworks
+from ensemble_runtime.config.capacity.gpu_support import FRAMEWORKS, list_frameworks
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.outputs import find_warnings
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.spec import TransformFile, TransformSpec, has_gpu_function
 from ensemble_runtime.config.verification import Verification
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError

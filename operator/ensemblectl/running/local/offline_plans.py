@@ -15,8 +15,8 @@ from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.manifests.row_queue import estimate_tensor_bytes
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, Listen
-from ensemble_runtime.config.batch_sizes import Tuning
-from ensemble_runtime.config.sizes import has_large_rows, queue_rows
+from ensemble_runtime.config.capacity.batch_sizes import Tuning
+from ensemble_runtime.config.capacity.sizes import has_large_rows, queue_rows
 from ensemble_runtime.config.transforms.functions import PROJECT_ROLE
 from ensemble_runtime.errors import DataError, EnsembleError
 from ensemblectl.clients.host.client import RuntimeCommandError

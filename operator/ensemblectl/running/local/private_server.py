@@ -10,9 +10,9 @@ from ensemble_operator.api.manifest import Manifest, update_spec
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.manifests.exposure import configure_shard_serving
 from ensemble_runtime.config import Listen, Member, ModelSource, RuntimeConfig, Serving
-from ensemble_runtime.config.combination import Cascade
+from ensemble_runtime.config.capacity.sizes import count_short_queue_rows, tensor_bytes
+from ensemble_runtime.config.combining.combination import Cascade
 from ensemble_runtime.config.serving import MAX_DURATION_MS
-from ensemble_runtime.config.sizes import count_short_queue_rows, tensor_bytes
 from ensemble_runtime.config.transforms.patch_cascade import PatchCascadeOptions
 from ensemble_runtime.config.transforms.spec import has_side_effects
 from ensemble_runtime.config.verification import VerificationState

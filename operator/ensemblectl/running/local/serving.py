@@ -18,11 +18,11 @@ from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner import Plan
 from ensemble_runtime.commands.table import SERVE
 from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, Serving, core_count
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, Tuning
+from ensemble_runtime.config.capacity.batch_sizes import PROVISIONAL_VARIABLE, Tuning
+from ensemble_runtime.config.capacity.sizes import shared_memory_bound
+from ensemble_runtime.config.rollouts.updates import SNAPSHOTS_VARIABLE
 from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
-from ensemble_runtime.config.sizes import shared_memory_bound
 from ensemble_runtime.config.transforms.spec import find_app_options, is_stateful
-from ensemble_runtime.config.updates import SNAPSHOTS_VARIABLE
 from ensemble_runtime.data.versions.installed import REPORTED_VARIABLE
 from ensemble_runtime.errors import PortTakenError
 from ensemble_runtime.server.shm.transform_link import EXIT_SECONDS

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING
 
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import Listen, RuntimeConfig
-from ensemble_runtime.config.batch_sizes import Tuning
 from ensemble_runtime.config.call_outcomes import Calls, find_main_reason, measure_accelerated_share
+from ensemble_runtime.config.capacity.batch_sizes import Tuning
 from ensemblectl.errors import ServerRefusedError, ServerUnreachableError
 from ensemblectl.running.local.measured_plans import load_measured_plan
 from ensemblectl.running.local.models import fetch_missing, members_to_load

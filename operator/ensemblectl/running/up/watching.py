@@ -16,8 +16,8 @@ from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, Memb
 from ensemble_operator.manifests.resources import get_cell_bytes
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
-from ensemble_runtime.config.analysis import Analysis, AnalysisState, AnalysisSums, judge
-from ensemble_runtime.config.updates import (
+from ensemble_runtime.config.rollouts.analysis import Analysis, AnalysisState, AnalysisSums, judge
+from ensemble_runtime.config.rollouts.updates import (
     InPlaceChange,
     Update,
     UpdatePhase,

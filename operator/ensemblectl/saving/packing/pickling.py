@@ -26,7 +26,7 @@ from ensemble_runtime.programs.functions.layout import MODELS_KEY, Form, Value
 from ensemble_runtime.programs.functions.pickled.archive import MODULES_KEY, ArchiveHeader, MemberStandIn, add_cache
 from ensemble_runtime.programs.functions.predict.methods import ROUTED_METHODS, bind_method
 from ensemble_runtime.programs.functions.process.settings import read_settings
-from ensemble_runtime.util.shared_imports import FORK_SAFE_PACKAGES
+from ensemble_runtime.util.processes.shared_imports import FORK_SAFE_PACKAGES
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing.canonical import CanonicalPickler
 from ensemblectl.saving.packing.captures import Captures

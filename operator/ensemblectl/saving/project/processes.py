@@ -10,7 +10,7 @@ from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any, TypeVar
 
-from ensemble_runtime.util.child_process import ChildCrashError, ChildProcess, SpawnedChild
+from ensemble_runtime.util.processes.child_process import ChildCrashError, ChildProcess, SpawnedChild
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.util.messages import logger, note, show_notes
 

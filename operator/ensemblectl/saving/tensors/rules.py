@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config import Combination, Datatype, OutputKind, Predictions, Rule, TensorSpec
-from ensemble_runtime.config.rules import builtin_rules, rule_traits
+from ensemble_runtime.config.combining.rules import builtin_rules, rule_traits
 from ensemble_runtime.models.backends.trees.backend import format_class
 from ensemble_runtime.models.combine.outputs import combine_outputs
 from ensemble_runtime.models.members.postprocess import sigmoid, softmax

@@ -18,9 +18,9 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.config import ColumnType, Member, ModelFormat, TensorSpec
+from ensemble_runtime.config.capacity.sizes import MAX_TABLE_ROWS, count_default_queue_rows, is_table, row_stride
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.model_description import FeatureUse
-from ensemble_runtime.config.sizes import MAX_TABLE_ROWS, count_default_queue_rows, is_table, row_stride
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.data.tables.frame_columns import Column
 from ensemble_runtime.data.tables.frames import find_time_zone

@@ -10,8 +10,8 @@ from pydantic import BaseModel
 
 from ensemble_operator.api.ensemble import MemberSpec
 from ensemble_runtime.config import ModelSource, Predictions
+from ensemble_runtime.config.combining.rules import TRANSFORM_RULE
 from ensemble_runtime.config.formats import FILE_FORMAT
-from ensemble_runtime.config.rules import TRANSFORM_RULE
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import TransformFile
 from ensemble_runtime.data.storage.cache import fetch

@@ -12,7 +12,7 @@ from typing import Any
 
 from ensemble_runtime.commands.messages.profiling import EngineCheckRequest
 from ensemble_runtime.config import DeviceKind, Member
-from ensemble_runtime.config.gpu_support import FRAMEWORKS, Finding, get_framework
+from ensemble_runtime.config.capacity.gpu_support import FRAMEWORKS, Finding, get_framework
 from ensemble_runtime.config.member import Engines
 from ensemble_runtime.data.storage.cache import FetchedModel, fetch_member, verified_path, verified_prepare_path
 from ensemble_runtime.models.backends.checks import summarize_error, warm_up

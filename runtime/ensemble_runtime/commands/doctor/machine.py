@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.config.gpu_support import (
+from ensemble_runtime.config.capacity.gpu_support import (
     FRAMEWORKS,
     OTHER_VENDORS_NOTE,
     Finding,
@@ -27,7 +27,7 @@ from ensemble_runtime.config.gpu_support import (
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError
 from ensemble_runtime.models.devices import binding, discovery, resources
 from ensemble_runtime.util.installation import suggest_extras, suggest_packages
-from ensemble_runtime.util.process import describe_exit
+from ensemble_runtime.util.processes.lifetime import describe_exit
 
 if TYPE_CHECKING:
     from ensemble_runtime.models.devices.nvidia import Gpu

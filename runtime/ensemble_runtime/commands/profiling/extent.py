@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from ensemble_runtime.config.batch_sizes import find_largest_useful_size
+from ensemble_runtime.config.capacity.batch_sizes import find_largest_useful_size
 
 _QUICK_BATCH_SECONDS = 0.05
 _QUICK_FIXED_SHARE = 0.15

@@ -21,7 +21,7 @@ from typing import Any, Self
 from ensemble_runtime.checks.requests import Tensors
 from ensemble_runtime.commands.profiling.batches import Sample, VariedBatches
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, TensorSpec
-from ensemble_runtime.config.sizes import has_large_rows, input_mirror_bytes
+from ensemble_runtime.config.capacity.sizes import has_large_rows, input_mirror_bytes
 from ensemble_runtime.data.storage.cache import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.data.storage.external_data import total_model_bytes
 from ensemble_runtime.data.versions.installed import read_installed_versions
@@ -45,16 +45,16 @@ from ensemble_runtime.models.engines.registry import ENGINES
 from ensemble_runtime.models.engines.tuning_cache import CACHE_BYTES, TextStore, TuningCache
 from ensemble_runtime.models.members.loader import Model, is_slow_to_warm_up, load_member, preload_modules
 from ensemble_runtime.models.members.validation import check_length
-from ensemble_runtime.util.child_process import (
+from ensemble_runtime.util.memory_files import create_memory_file
+from ensemble_runtime.util.optional_dependencies import preload
+from ensemble_runtime.util.processes.child_process import (
     ChildCrashError,
     ChildProcess,
     ForkedChild,
     SpawnedChild,
     wait_for_children,
 )
-from ensemble_runtime.util.memory_files import create_memory_file
-from ensemble_runtime.util.optional_dependencies import preload
-from ensemble_runtime.util.process import crash_hint
+from ensemble_runtime.util.processes.lifetime import crash_hint
 
 logger = logging.getLogger(__name__)
 

@@ -43,10 +43,10 @@ from ensemble_runtime.commands.profiling.processes import (
     profiling_processes,
 )
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
-from ensemble_runtime.config.batch_sizes import find_largest_useful_size
+from ensemble_runtime.config.capacity.batch_sizes import find_largest_useful_size
+from ensemble_runtime.config.capacity.sizes import has_large_rows
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.fusion import can_gain_from_fusion, can_gain_from_summing
-from ensemble_runtime.config.sizes import has_large_rows
 from ensemble_runtime.data.storage.cache import fetch_member, is_available_locally, verified_path
 from ensemble_runtime.data.storage.external_data import total_model_bytes
 from ensemble_runtime.data.versions.files import read_model_versions

@@ -43,7 +43,7 @@ from ensemble_runtime.programs.transforms.registry import load_chain
 from ensemble_runtime.programs.transforms.worker_interface import RecordTransform, RunContext, find_predict_function
 from ensemble_runtime.programs.verification.known_outputs import KnownOutputs
 from ensemble_runtime.programs.verification.replay import Replay
-from ensemble_runtime.util.fork_safety import ForkWatch
+from ensemble_runtime.util.processes.fork_safety import ForkWatch
 
 logger = logging.getLogger(__name__)
 

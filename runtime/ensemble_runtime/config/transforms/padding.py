@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from ensemble_runtime.config.base import Datatype
-from ensemble_runtime.config.combination import FieldError
+from ensemble_runtime.config.combining.combination import FieldError
 from ensemble_runtime.config.member import Member, TensorSpec
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spatial import Axes, find_input_axes, find_map_axes

@@ -7,7 +7,7 @@ from pathlib import Path
 from pydantic import Field
 
 from ensemble_runtime.config.base import Schema, Sha256
-from ensemble_runtime.config.combination import Combination
+from ensemble_runtime.config.combining.combination import Combination
 from ensemble_runtime.config.member import Member, TensorSpec
 from ensemble_runtime.config.serving import Serving
 from ensemble_runtime.config.transforms.spec import TransformSpec

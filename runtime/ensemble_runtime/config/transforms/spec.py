@@ -9,14 +9,14 @@ from typing import Annotated, Any, Protocol
 from pydantic import Field, StringConstraints, ValidationError, WithJsonSchema
 
 from ensemble_runtime.config.base import Hosting, Name, ObjectName, Schema, Sha256, optional
-from ensemble_runtime.config.combination import Combination, FieldError
+from ensemble_runtime.config.combining.combination import Combination, FieldError
+from ensemble_runtime.config.combining.rules import rule_traits
+from ensemble_runtime.config.combining.stacking import is_stacked, request_inputs
 from ensemble_runtime.config.formats import FILE_FORMAT
 from ensemble_runtime.config.member import Member, ModelSource, Pin, TensorSpec
 from ensemble_runtime.config.outputs import combined_spec
 from ensemble_runtime.config.pins import MAX_PINS
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.serving import Serving
-from ensemble_runtime.config.stacking import is_stacked, request_inputs
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
 from ensemble_runtime.config.transforms.functions import AppOptions, FunctionsOptions
 from ensemble_runtime.config.transforms.padding import check_padding

@@ -29,7 +29,7 @@ from typing import IO
 
 from ensemble_runtime.config import Member, ModelSource
 from ensemble_runtime.config.formats import FILE_FORMAT, format_info
-from ensemble_runtime.config.updates import SNAPSHOTS_VARIABLE
+from ensemble_runtime.config.rollouts.updates import SNAPSHOTS_VARIABLE
 from ensemble_runtime.data.storage.download import Readable, describe_io_error, io_error_hint, open_remote, redact_uri
 from ensemble_runtime.data.storage.external_data import (
     EXTERNAL_DATA_SUFFIX,

@@ -15,7 +15,7 @@ from ensemble_runtime.config import ModelSource
 from ensemble_runtime.data.saved_objects import READ_ERRORS, list_pickled_modules
 from ensemble_runtime.migrations.names import migrate_module, parse_source
 from ensemble_runtime.migrations.saved_folders import list_header_modules
-from ensemble_runtime.util.shared_imports import FORK_SAFE_PACKAGES
+from ensemble_runtime.util.processes.shared_imports import FORK_SAFE_PACKAGES
 
 _MAX_BYTES = 2**22
 _MAX_MODULES = 1024

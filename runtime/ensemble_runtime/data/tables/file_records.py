@@ -13,7 +13,7 @@ import numpy as np
 
 from ensemble_runtime.data.tables.batches import Array, Batch, Selection, TableReader
 from ensemble_runtime.data.tables.columns import find_columns
-from ensemble_runtime.data.tables.csv_tables import CsvReader, limit_request_columns
+from ensemble_runtime.data.tables.csv.reader import CsvReader, limit_request_columns
 from ensemble_runtime.data.tables.decoding import decode_lines
 from ensemble_runtime.data.tables.parsing import NULL_WORDS, Warn, ignore_warning, parse_column, warn_of_stray_text
 from ensemble_runtime.errors import DataError

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from ensemble_runtime.config import Combination, Predictions, TensorSpec
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.models.combine.outputs import OutputRules
 from ensemble_runtime.models.combine.rules.base import ALL_ROWS, Array
 from ensemble_runtime.models.members.labels import DEFAULT_THRESHOLD, to_two_classes

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Certainty, Combination
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.models.combine.rules.base import Array, Rows, WeightedSum
 from ensemble_runtime.models.combine.rules.registry import make_accumulator
 

@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Combination, Link, OutputKind, Predictions, Spread, TensorSpec
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.outputs import combined_spec, joins_quantiles, missing_label, source_index
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.models.combine.links import apply_link
 from ensemble_runtime.models.combine.rules.base import (
     ALL_ROWS,

@@ -19,7 +19,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from ensemble_runtime.config import Device, DeviceKind, RuntimeConfig, core_count
-from ensemble_runtime.config.gpu_support import explain_unsupported_system
+from ensemble_runtime.config.capacity.gpu_support import explain_unsupported_system
 from ensemble_runtime.errors import DeviceUnavailableError
 from ensemble_runtime.models.devices import resources
 

@@ -14,7 +14,7 @@ from typing import Any
 import pynvml
 
 from ensemble_runtime.config.base import device_type
-from ensemble_runtime.config.gpu_support import GpuPlatform
+from ensemble_runtime.config.capacity.gpu_support import GpuPlatform
 from ensemble_runtime.errors import DeviceUnavailableError
 from ensemble_runtime.models.devices import resources
 

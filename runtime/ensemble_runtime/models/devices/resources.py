@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ensemble_runtime.config import Cell, Device, RuntimeConfig
-from ensemble_runtime.config.gpu_support import list_frameworks
+from ensemble_runtime.config.capacity.gpu_support import list_frameworks
 
 _PROC = Path("proc/self/cgroup")
 _MOUNT = Path("sys/fs/cgroup")

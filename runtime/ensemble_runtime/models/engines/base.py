@@ -39,7 +39,7 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
-from ensemble_runtime.config.sizes import has_large_rows
+from ensemble_runtime.config.capacity.sizes import has_large_rows
 from ensemble_runtime.data.storage.artifacts import ArtifactCache
 from ensemble_runtime.data.storage.external_data import total_model_bytes
 from ensemble_runtime.models.backends.base import Model

@@ -11,7 +11,7 @@ from functools import partial
 
 from ensemble_runtime.checks.comparators import Scale
 from ensemble_runtime.config import Device, DeviceKind, Member
-from ensemble_runtime.config.shared_decisions import DECISIONS_VARIABLE, select_valid_decisions
+from ensemble_runtime.config.rollouts.shared_decisions import DECISIONS_VARIABLE, select_valid_decisions
 from ensemble_runtime.data.storage.artifacts import ArtifactCache
 from ensemble_runtime.models.backends.base import Model
 from ensemble_runtime.models.devices.binding import thread_count

@@ -26,7 +26,7 @@ import numpy as np
 
 from ensemble_runtime.checks import tolerances
 from ensemble_runtime.config import Precision
-from ensemble_runtime.config.sizes import has_large_rows
+from ensemble_runtime.config.capacity.sizes import has_large_rows
 from ensemble_runtime.data.storage.external_data import external_data_files, has_bytes
 from ensemble_runtime.models.backends.attributes import read_attributes
 from ensemble_runtime.models.backends.base import Array, Model

@@ -14,7 +14,7 @@ import numpy as np
 from ensemble_runtime.checks import tolerances
 from ensemble_runtime.checks.tolerances import get_rounding_tolerance
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
-from ensemble_runtime.config.sizes import has_large_rows
+from ensemble_runtime.config.capacity.sizes import has_large_rows
 from ensemble_runtime.data.storage.artifacts import ArtifactCache
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.migrations.engines import migrate_engine_pattern

@@ -100,7 +100,7 @@ class TuningCache:
         return bool(self[_POSTPONED])
 
     def share_decision(self, key: str, engines: str) -> None:
-        """Record a decision for other pods; see `config.shared_decisions`."""
+        """Record a decision for other pods; see `config.rollouts.shared_decisions`."""
         entries = [entry for entry in str(self[_SHARED] or "").split() if not entry.startswith(key)]
         self[_SHARED] = " ".join([*entries, f"{key}={engines}"][-_MAX_SHARED:])
 

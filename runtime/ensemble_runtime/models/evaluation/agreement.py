@@ -12,8 +12,8 @@ import numpy as np
 from ensemble_runtime.checks.comparators import compare_labels, compare_values, measure_differences, measure_scale
 from ensemble_runtime.checks.targets import separate_targets
 from ensemble_runtime.config import OutputKind, Predictions, RuntimeConfig, TensorSpec
-from ensemble_runtime.config.combination import default_stages
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.combination import default_stages
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.models.combine.class_scores import ClassScores
 from ensemble_runtime.models.combine.outputs import OutputRules, combine_outputs
 from ensemble_runtime.models.combine.rules.base import ALL_ROWS, Mask, member_shares

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
-from ensemble_runtime.config.analysis import SCALE_ROWS, Analysis, AnalysisSums, Share
-from ensemble_runtime.config.differences import MAX_KEY_LENGTH, Difference, pool_differences
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
+from ensemble_runtime.config.rollouts.analysis import SCALE_ROWS, Analysis, AnalysisSums, Share
+from ensemble_runtime.config.rollouts.differences import MAX_KEY_LENGTH, Difference, pool_differences
 from ensemble_runtime.models.evaluation.agreement import (
     OfflineCombiner,
     OutputAgreement,

@@ -19,7 +19,7 @@ import numpy as np
 
 from ensemble_runtime.checks.comparators import compare_labels
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.config.analysis import SCALE_ROWS, Share
+from ensemble_runtime.config.rollouts.analysis import SCALE_ROWS, Share
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.models.evaluation.metrics import Array
 

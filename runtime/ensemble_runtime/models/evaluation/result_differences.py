@@ -1,4 +1,4 @@
-"""Sums the distances between the results of two versions, key by key; see `config.differences`. Pure."""
+"""Sums the distances between the results of two versions, key by key; see `config.rollouts.differences`. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ensemble_runtime.config import OutputKind, TensorSpec
-from ensemble_runtime.config.differences import MAX_KEY_LENGTH, Difference, Measure
+from ensemble_runtime.config.rollouts.differences import MAX_KEY_LENGTH, Difference, Measure
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.models.evaluation.agreement import Outputs
 from ensemble_runtime.models.evaluation.result_agreement import read_result

@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.config.differences import Measure
+from ensemble_runtime.config.rollouts.differences import Measure
 from ensemble_runtime.models.evaluation.metrics import Array
 
 Path = tuple[str, ...]

@@ -9,7 +9,7 @@ from functools import partial
 import numpy as np
 
 from ensemble_runtime.config import Combination, OutputKind, Predictions, TensorSpec
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.models.combine.outputs import to_variance
 from ensemble_runtime.models.evaluation import breakdown, metrics
 from ensemble_runtime.models.evaluation.metrics import Array, Metric, mean_per_row

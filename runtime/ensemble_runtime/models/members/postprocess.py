@@ -11,8 +11,8 @@ from itertools import zip_longest
 import numpy as np
 
 from ensemble_runtime.config import Combination, Member, OutputKind, Predictions, Rule, TensorSpec
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.outputs import source_index
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.data.storage.artifacts import ArtifactCache
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.backends.base import Array, Model

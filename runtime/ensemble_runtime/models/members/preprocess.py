@@ -19,9 +19,9 @@ import numpy as np
 from ensemble_runtime.checks.outputs import relative_difference
 from ensemble_runtime.checks.tolerances import TF32, get_tolerance
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, Precision, TensorSpec
+from ensemble_runtime.config.combining.stacking import level_inputs
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.model_description import TensorSignature
-from ensemble_runtime.config.stacking import level_inputs
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.backends.base import Array, Model, default_cpu_device
 from ensemble_runtime.models.backends.checks import (

@@ -1,4 +1,4 @@
-"""Computes the inputs of higher stack levels from the outputs of lower ones; see `config.stacking`."""
+"""Computes the inputs of higher stack levels from the outputs of lower ones; see `config.combining.stacking`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from ensemble_runtime.config import Combination, Predictions, TensorSpec
-from ensemble_runtime.config.stacking import stacked_output
+from ensemble_runtime.config.combining.stacking import stacked_output
 from ensemble_runtime.models.backends.base import Array
 from ensemble_runtime.models.members.postprocess import softmax
 

@@ -37,7 +37,7 @@ from ensemble_runtime.programs.transforms.base import (
     take_row,
 )
 from ensemble_runtime.programs.transforms.worker_interface import RecordTransform, RunContext
-from ensemble_runtime.util.variables import apply_variables
+from ensemble_runtime.util.processes.variables import apply_variables
 
 _MAX_MESSAGE_CHARACTERS = 1000
 _AS_SAVED = nullcontext()

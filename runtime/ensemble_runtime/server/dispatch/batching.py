@@ -18,8 +18,8 @@ from math import inf
 import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.capacity.sharding import shard_summed_members
 from ensemble_runtime.config.fusion import summed_groups
-from ensemble_runtime.config.sharding import shard_summed_members
 from ensemble_runtime.server.dispatch.collector import CollectionLimits, HeldRequests, MemberLimits
 from ensemble_runtime.server.dispatch.leases import (
     ENDED,

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass
 
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
-from ensemble_runtime.config.stacking import is_stacked
+from ensemble_runtime.config.combining.stacking import is_stacked
 from ensemble_runtime.config.transforms.spec import collects_requests, runs_records
 from ensemble_runtime.models.engines.call_cost import CallCost
 from ensemble_runtime.server.dispatch.leases import RowLease

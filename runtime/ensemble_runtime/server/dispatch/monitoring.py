@@ -11,8 +11,8 @@ import numpy as np
 from ensemble_runtime.checks.subsets import MAX_VALUES, spread_positions
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.call_outcomes import CONVERSION, NOT_OFFERED, UNFIT, CallOutcome
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.outputs import compared_output
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.models.combine.disagreement import predicted_classes
 from ensemble_runtime.server.dispatch.leases import Array, RowLease
 from ensemble_runtime.server.dispatch.port import (

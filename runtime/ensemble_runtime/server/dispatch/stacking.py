@@ -9,7 +9,7 @@ from itertools import chain
 
 import numpy as np
 
-from ensemble_runtime.config.stacking import is_stacked, list_levels, request_inputs
+from ensemble_runtime.config.combining.stacking import is_stacked, list_levels, request_inputs
 from ensemble_runtime.models.members.stacked_inputs import StackedInput
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.port import Health, InferenceOutcome, Pipeline, RequestOptions, Verdict

@@ -23,9 +23,9 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from ensemble_runtime.config.analysis import AnalysisSums
-from ensemble_runtime.config.sizes import tensor_bytes
-from ensemble_runtime.config.updates import model_identity
+from ensemble_runtime.config.capacity.sizes import tensor_bytes
+from ensemble_runtime.config.rollouts.analysis import AnalysisSums
+from ensemble_runtime.config.rollouts.updates import model_identity
 from ensemble_runtime.models.evaluation.live_agreement import MirrorResult, VersionComparator
 from ensemble_runtime.server.dispatch.batching import Batcher, VersionedPipeline
 from ensemble_runtime.server.dispatch.leases import RowLease

@@ -16,9 +16,9 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
+from ensemble_runtime.config.rollouts.updates import UpdateState
 from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
 from ensemble_runtime.config.transforms.spec import find_app_options
-from ensemble_runtime.config.updates import UpdateState
 from ensemble_runtime.server.dispatch.port import (
     InferenceOutcome,
     Lease,

@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 from pydantic import ValidationError
 
 from ensemble_runtime.config import Combination, RuntimeConfig, Shard
+from ensemble_runtime.config.capacity.sizes import row_stride
+from ensemble_runtime.config.combining.rules import is_installed, rule_traits
 from ensemble_runtime.config.fusion import expand_fused_groups
-from ensemble_runtime.config.rules import is_installed, rule_traits
-from ensemble_runtime.config.sizes import row_stride
 from ensemble_runtime.models.combine.rules.base import ALL_ROWS
 from ensemble_runtime.models.combine.rules.registry import partial_accumulator
 from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Lease, Pipeline, RequestOptions

@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, cast
 
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
-from ensemble_runtime.config.updates import UpdateState, explain_unavailable_analysis
+from ensemble_runtime.config.rollouts.updates import UpdateState, explain_unavailable_analysis
 from ensemble_runtime.server.dispatch.batching import Batcher
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.port import Lease, Pipeline

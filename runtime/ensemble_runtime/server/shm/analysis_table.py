@@ -5,7 +5,7 @@ from __future__ import annotations
 import mmap
 from collections.abc import Sequence
 
-from ensemble_runtime.config.analysis import AnalysisSums, pool
+from ensemble_runtime.config.rollouts.analysis import AnalysisSums, pool
 from ensemble_runtime.server.shm.rings import BumpAllocator, SharedText
 
 MAX_MIRRORED_REQUESTS = 8

@@ -21,10 +21,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
-from ensemble_runtime.config.batch_sizes import Tuning
-from ensemble_runtime.config.fusion import computed_cells, group_leaders, partial_sum_leaders
-from ensemble_runtime.config.sharding import expand_config, shard_summed_members
-from ensemble_runtime.config.sizes import (
+from ensemble_runtime.config.capacity.batch_sizes import Tuning
+from ensemble_runtime.config.capacity.sharding import expand_config, shard_summed_members
+from ensemble_runtime.config.capacity.sizes import (
     PREPROCESS_CACHE_BYTES,
     batches_in_flight,
     count_short_queue_rows,
@@ -36,6 +35,7 @@ from ensemble_runtime.config.sizes import (
     shared_preprocess_groups,
     tensor_bytes,
 )
+from ensemble_runtime.config.fusion import computed_cells, group_leaders, partial_sum_leaders
 from ensemble_runtime.errors import SharedMemoryError
 from ensemble_runtime.models.backends.base import Array
 from ensemble_runtime.models.devices.resources import available_memory

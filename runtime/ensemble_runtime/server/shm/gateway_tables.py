@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.sizes import CLIENT_LINES, REGIONS_BYTES, queue_rows
+from ensemble_runtime.config.capacity.sizes import CLIENT_LINES, REGIONS_BYTES, queue_rows
 from ensemble_runtime.server.shm.rings import BumpAllocator, SharedText
 from ensemble_runtime.server.shm.unknown_categories import UnknownCategoryTable
 

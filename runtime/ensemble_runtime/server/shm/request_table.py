@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import MAX_DIMENSIONS, RuntimeConfig
-from ensemble_runtime.config.sizes import CONTEXT_BYTES, TIMED_WORDS
+from ensemble_runtime.config.capacity.sizes import CONTEXT_BYTES, TIMED_WORDS
 from ensemble_runtime.server.shm.codes import FIRST_ROW, PROPAGATES_TRACE, ROW_COUNT, SLOT
 from ensemble_runtime.server.shm.rings import WORDS, BumpAllocator, Entries, SharedText
 from ensemble_runtime.util.trace_context import (

@@ -1,4 +1,4 @@
-"""The versions of the configuration that a runtime has loaded; see `config.updates`.
+"""The versions of the configuration that a runtime has loaded; see `config.rollouts.updates`.
 
 The supervisor publishes them, and the other processes acknowledge. A request carries the number of its version in the
 request table, and a version stays published until no request carries its number.
@@ -14,8 +14,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.analysis import Analysis
-from ensemble_runtime.config.updates import UpdateState
+from ensemble_runtime.config.rollouts.analysis import Analysis
+from ensemble_runtime.config.rollouts.updates import UpdateState
 from ensemble_runtime.data.storage.cache import FetchedModel
 from ensemble_runtime.server.shm.rings import BumpAllocator, SharedText
 

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ensemble_runtime.config import ModelSource, RuntimeConfig
-from ensemble_runtime.config.updates import SIDECARS_VARIABLE, RestartRequiredError, Update, list_version_files
+from ensemble_runtime.config.rollouts.updates import SIDECARS_VARIABLE, RestartRequiredError, Update, list_version_files
 from ensemble_runtime.data.storage.cache import FetchedModel, fetch, is_available_locally
 from ensemble_runtime.errors import DigestMismatchError, EnsembleError, ModelUnavailableError
 

@@ -18,7 +18,7 @@ from functools import partial
 
 from ensemble_runtime.server.supervise.processes import SPARE_FORK_SERVER, run_child
 from ensemble_runtime.util.optional_dependencies import preload
-from ensemble_runtime.util.shared_imports import preload_libraries, reseed_libraries
+from ensemble_runtime.util.processes.shared_imports import preload_libraries, reseed_libraries
 
 READY = b"ready"
 """The message that the fork server sends once it can fork."""

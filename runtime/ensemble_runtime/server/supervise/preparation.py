@@ -13,10 +13,10 @@ from pathlib import Path
 
 from ensemble_runtime.checks.samples import MAX_BYTES, MAX_FILE_BYTES, read_samples
 from ensemble_runtime.config import ModelSource, RuntimeConfig
+from ensemble_runtime.config.capacity.sharding import expand_config
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
-from ensemble_runtime.config.sharding import expand_config
+from ensemble_runtime.config.rollouts.updates import RestartRequiredError, has_new_transform_files, list_version_files
 from ensemble_runtime.config.transforms.spec import has_side_effects
-from ensemble_runtime.config.updates import RestartRequiredError, has_new_transform_files, list_version_files
 from ensemble_runtime.config.verification import SAMPLES_KEY, Verification
 from ensemble_runtime.data.storage.cache import FetchedModel, fetch, fetch_member, is_available_locally, with_lease
 from ensemble_runtime.errors import EnsembleError, ModelUnavailableError
@@ -29,7 +29,7 @@ from ensemble_runtime.server.shm.versions import NEEDS_RESTART
 from ensemble_runtime.server.supervise.download_sidecar import prefetch
 from ensemble_runtime.server.supervise.processes import error_from_exit_code
 from ensemble_runtime.server.supervise.training_versions import add_file_versions
-from ensemble_runtime.util.child_process import ChildCrashError, ForkedChild, limit_time, wait_for_children
+from ensemble_runtime.util.processes.child_process import ChildCrashError, ForkedChild, limit_time, wait_for_children
 
 
 def fetch_samples(verification: Verification, cache: Path) -> FetchedModel:

@@ -15,7 +15,7 @@ from ensemble_runtime.errors import EnsembleError, StartupError
 from ensemble_runtime.server.dispatch.monitoring import is_combiner_missing, required_members
 from ensemble_runtime.server.shm.arena import Arena, gateway_roles
 from ensemble_runtime.server.shm.codes import FAILED, LOADING, READY, STARTING, WARMING
-from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_parent
+from ensemble_runtime.util.processes.lifetime import crash_hint, describe_exit, die_with_parent
 
 logger = logging.getLogger(__name__)
 _GATEWAY_GC_THRESHOLD = 700

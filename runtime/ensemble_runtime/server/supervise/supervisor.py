@@ -20,9 +20,9 @@ from functools import partial
 from pathlib import Path
 
 from ensemble_runtime.config import DeviceKind, Member, ModelSource, RuntimeConfig
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, Tuning
+from ensemble_runtime.config.capacity.batch_sizes import PROVISIONAL_VARIABLE, Tuning
+from ensemble_runtime.config.capacity.sharding import expand_config
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
-from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.config.transforms.functions import REPLICA_VARIABLE
 from ensemble_runtime.config.transforms.spec import (
     find_functions_options,
@@ -87,8 +87,8 @@ from ensemble_runtime.server.supervise.updates import UpdateFile, Updater
 from ensemble_runtime.server.workers.prediction_process import run_prediction
 from ensemble_runtime.server.workers.remote.process import run_remote
 from ensemble_runtime.server.workers.remote.wire import read_authorization
-from ensemble_runtime.util.process import adopt_orphans
-from ensemble_runtime.util.variables import apply_variables
+from ensemble_runtime.util.processes.lifetime import adopt_orphans
+from ensemble_runtime.util.processes.variables import apply_variables
 
 logger = logging.getLogger(__name__)
 GatewayMain = Callable[[Arena, Doorbells, Listeners, int], int]
@@ -145,7 +145,7 @@ def run(
     Args:
         cache: Folder for fetched models.
         gateway: Entry point of the gateway processes.
-        updates: A file to watch for in-place updates; see `config.updates`.
+        updates: A file to watch for in-place updates; see `config.rollouts.updates`.
         prepare_gateway: Called before the first gateway is forked, while the first children load their libraries.
 
     Returns:

@@ -17,7 +17,7 @@ from ensemble_runtime.server.shm.transform_link import DISCONNECTED_EXIT_CODE, E
 from ensemble_runtime.server.shm.transform_table import WORKER_SETS, format_transform_role
 from ensemble_runtime.server.supervise.processes import ProcessRecord, describe_status, error_from_exit_code, kill
 from ensemble_runtime.server.supervise.program_server import ProgramServer
-from ensemble_runtime.util.process import crash_hint
+from ensemble_runtime.util.processes.lifetime import crash_hint
 
 logger = logging.getLogger(__name__)
 

@@ -26,10 +26,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from ensemble_runtime.config import Cell, DeviceKind, RuntimeConfig
-from ensemble_runtime.config.batch_sizes import Tuning
+from ensemble_runtime.config.capacity.batch_sizes import Tuning
+from ensemble_runtime.config.capacity.sharding import expand_config
 from ensemble_runtime.config.fusion import expand_fused_groups
-from ensemble_runtime.config.sharding import expand_config
-from ensemble_runtime.config.updates import (
+from ensemble_runtime.config.rollouts.updates import (
     MAX_UPDATE_BYTES,
     InPlaceChange,
     RestartRequiredError,

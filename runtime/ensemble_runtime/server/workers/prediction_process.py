@@ -11,10 +11,10 @@ from functools import lru_cache, partial
 
 from ensemble_runtime.checks.samples import read_samples
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.config.batch_sizes import Tuning
+from ensemble_runtime.config.capacity.batch_sizes import Tuning
+from ensemble_runtime.config.capacity.sizes import input_mirror_bytes
 from ensemble_runtime.config.fusion import summed_groups
-from ensemble_runtime.config.sizes import input_mirror_bytes
-from ensemble_runtime.config.updates import list_postponable_members
+from ensemble_runtime.config.rollouts.updates import list_postponable_members
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.data.storage.cache import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.data.tables.unknown_categories import collect_unknown_categories

@@ -12,8 +12,8 @@ from dataclasses import replace
 from functools import partial
 
 from ensemble_runtime.config import Engines, Member
-from ensemble_runtime.config.batch_sizes import Tuning
-from ensemble_runtime.config.updates import RestartRequiredError
+from ensemble_runtime.config.capacity.batch_sizes import Tuning
+from ensemble_runtime.config.rollouts.updates import RestartRequiredError
 from ensemble_runtime.config.verification import VerificationState
 from ensemble_runtime.data.storage.cache import FetchedModel
 from ensemble_runtime.errors import EnsembleError, VerificationError

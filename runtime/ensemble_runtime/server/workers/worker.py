@@ -66,7 +66,7 @@ from ensemble_runtime.server.shm.versions import Versions
 from ensemble_runtime.server.workers.device_turns import DeviceLock, is_device_shared
 from ensemble_runtime.server.workers.instances import CellModel, ModelInstance, list_members
 from ensemble_runtime.server.workers.slow_cells import SlowCellGate
-from ensemble_runtime.util.process import read_run_delay
+from ensemble_runtime.util.processes.lifetime import read_run_delay
 
 _CHEAP_ROW_NS = 8e4
 """A row is cheap below this time, which is about what the gateway spends on a request."""

@@ -17,7 +17,7 @@ import requests
 from sklearn.linear_model import LinearRegression
 
 import ensemblectl
-from ensemble_runtime.config.analysis import AnalysisSums
+from ensemble_runtime.config.rollouts.analysis import AnalysisSums
 from support.fixed_timings import add_fixed_timings
 from support.saving import post_record, predict_concurrently, read_spec, serve
 from support.testbed.processes import wait_for

@@ -11,7 +11,7 @@ from ensemble_operator.manifests.planning_problem import build_open_stages, get_
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner import with_loads
 from ensemble_runtime.config import Listen, Rule
-from ensemble_runtime.config.combination import default_stages
+from ensemble_runtime.config.combining.combination import default_stages
 from ensemble_runtime.errors import ManifestError
 from support.sample_plans import DIGESTS, cpu, make_ensemble, make_plan
 

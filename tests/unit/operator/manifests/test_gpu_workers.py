@@ -17,8 +17,8 @@ from ensemble_operator.planner import make_plan
 from ensemble_operator.profiles.profile import Point, Profile, TransformFacts
 from ensemble_operator.profiles.table import build_table
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.sizes import GPU_CELL_BYTES
-from ensemble_runtime.config.updates import check_in_place
+from ensemble_runtime.config.capacity.sizes import GPU_CELL_BYTES
+from ensemble_runtime.config.rollouts.updates import check_in_place
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError, OutOfMemoryError
 from ensemble_runtime.server.workers.transform.gpu import bind_worker
 

@@ -14,7 +14,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
 from ensemble_operator.planner import Plan
 from ensemble_runtime.config import DeviceKind, RuntimeConfig, core_count
-from ensemble_runtime.config.sizes import shared_memory_bound
+from ensemble_runtime.config.capacity.sizes import shared_memory_bound
 from support.pod_security import violations
 from support.sample_plans import DIGESTS, MIB, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan, simulated
 

@@ -27,8 +27,8 @@ from ensemble_operator.manifests.profiling import build_profiling_objects
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.transform_profiling import build_transform_profiling_objects
 from ensemble_runtime.config import Partition, RuntimeConfig
+from ensemble_runtime.config.rollouts.updates import Update
 from ensemble_runtime.config.transforms.registry import load_options_class
-from ensemble_runtime.config.updates import Update
 from support.releases import PREVIOUS_RELEASE, ROOT, SUPPORTED_RELEASES, extract_release
 from support.sample_plans import DIGESTS, SETTINGS, UID, cpu, gpu, make_ensemble, make_plan, make_plan_on
 

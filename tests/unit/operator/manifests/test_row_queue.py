@@ -13,7 +13,7 @@ from ensemble_operator.planner import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import build_table
 from ensemble_runtime.config import DeviceKind, Listen
-from ensemble_runtime.config.sizes import queue_rows
+from ensemble_runtime.config.capacity.sizes import queue_rows
 
 DIGEST = "a" * 64
 WINDOWS = {"type": "SlidingWindows", "options": {"convention": "nnUNet", "channels": "First"}}

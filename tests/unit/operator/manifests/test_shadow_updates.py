@@ -7,7 +7,7 @@ from dataclasses import replace
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_runtime.config import Listen
-from ensemble_runtime.config.updates import check_in_place
+from ensemble_runtime.config.rollouts.updates import check_in_place
 from support.sample_plans import DIGESTS, cpu, make_ensemble, make_plan
 
 INPUTS = [

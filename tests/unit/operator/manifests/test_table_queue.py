@@ -11,7 +11,7 @@ from ensemble_operator.inventory.node import parse_quantity
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.row_queue import build_row_queue
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.sizes import MAX_TABLE_ROWS, queue_rows, shared_memory_bound
+from ensemble_runtime.config.capacity.sizes import MAX_TABLE_ROWS, queue_rows, shared_memory_bound
 from ensemble_runtime.server.shm.arena import Arena, fit_default_queue
 from support.sample_plans import DIGESTS, MIB, SETTINGS, UID, cpu, make_ensemble, make_plan
 

@@ -10,7 +10,7 @@ from ensemble_operator.manifests.revision import hash_pod_revision
 from ensemble_operator.manifests.transform_profiling import build_transform_profiling_objects
 from ensemble_runtime.commands.messages.profiling import ProfileRequest
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.sharding import expand_config
+from ensemble_runtime.config.capacity.sharding import expand_config
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.programs.verification.digests import hash_rule, hash_transforms
 from support.sample_plans import DIGESTS, SETTINGS, UID, cpu, make_ensemble, make_plan_on

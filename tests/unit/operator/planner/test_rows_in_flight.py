@@ -16,7 +16,7 @@ from ensemble_operator.planner.model.problem import RowQueue
 from ensemble_operator.planner.variants.fusion_groups import fuse_members
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.config.sizes import count_window_rows
+from ensemble_runtime.config.capacity.sizes import count_window_rows
 
 SCANS = RowQueue(8, is_ordered=True)
 PHOTOS = RowQueue(64)

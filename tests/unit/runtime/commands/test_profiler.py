@@ -19,7 +19,7 @@ from ensemble_runtime.commands.profiling.profiler import (
     _take_first_samples,
 )
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.config.batch_sizes import find_largest_useful_size
+from ensemble_runtime.config.capacity.batch_sizes import find_largest_useful_size
 from ensemble_runtime.errors import OutOfMemoryError
 
 FULL, QUICK = ProfileExtent(), ProfileExtent(is_quick=True)

@@ -9,8 +9,8 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from ensemble_runtime.config.analysis import Analysis, AnalysisState, AnalysisSums, Share, judge, pool
-from ensemble_runtime.config.differences import Difference, Measure
+from ensemble_runtime.config.rollouts.analysis import Analysis, AnalysisState, AnalysisSums, Share, judge, pool
+from ensemble_runtime.config.rollouts.differences import Difference, Measure
 
 RUNS = 4000
 LOOKS = np.arange(10, 3001, 10)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.updates import MAX_UPDATE_BYTES, InPlaceChange, Update, Version, check_in_place
+from ensemble_runtime.config.rollouts.updates import MAX_UPDATE_BYTES, InPlaceChange, Update, Version, check_in_place
 from ensemble_runtime.errors import ManifestError
 
 OLD = {"uri": "https://models.example/old", "format": "ONNX", "sha256": "0" * 64}

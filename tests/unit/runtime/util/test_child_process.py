@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from ensemble_runtime.errors import DataError, ModelInvalidError
-from ensemble_runtime.util.child_process import (
+from ensemble_runtime.util.processes.child_process import (
     ChildCrashError,
     ForkedChild,
     SpawnedChild,

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.util import crash_isolation
-from ensemble_runtime.util.crash_isolation import run_in_child
+from ensemble_runtime.util.processes import crash_isolation
+from ensemble_runtime.util.processes.crash_isolation import run_in_child
 
 POLL_SECONDS = 0.02
 

@@ -6,7 +6,7 @@ import sqlite3
 import threading
 from contextlib import closing
 
-from ensemble_runtime.util.fork_safety import ForkWatch
+from ensemble_runtime.util.processes.fork_safety import ForkWatch
 
 
 def test_thread_is_an_obstacle():

@@ -10,7 +10,7 @@ import pytest
 
 STARTED_IN_A_THREAD = """
 import multiprocessing, os, signal, threading
-from ensemble_runtime.util.process import die_with_spawner as die_with_starter
+from ensemble_runtime.util.processes.lifetime import die_with_spawner as die_with_starter
 
 def child():
     die_with_starter()
@@ -26,7 +26,7 @@ if __name__ == "__main__":
 """
 FORKED = """
 import os, signal
-from ensemble_runtime.util.process import die_with_parent
+from ensemble_runtime.util.processes.lifetime import die_with_parent
 
 parent = os.getpid()
 if os.fork() == 0:
@@ -50,7 +50,7 @@ def test_stopped_child_dies_with_killed_parent(script: str, tmp_path) -> None:
 
 LATE = """
 import os, signal
-from ensemble_runtime.util.process import die_with_parent
+from ensemble_runtime.util.processes.lifetime import die_with_parent
 
 def give_up(*_):
     os.write(1, b"still there")

@@ -22,7 +22,7 @@ from PIL import Image
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.data.tables.columns import map_columns
-from ensemble_runtime.data.tables.csv_tables import read_table
+from ensemble_runtime.data.tables.csv.reader import read_table
 from ensemble_runtime.data.tables.decoding import decode_text
 from ensemble_runtime.errors import DataError
 from ensemblectl.clients.gateway.server import ServedModel, TensorMetadata

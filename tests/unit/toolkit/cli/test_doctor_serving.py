@@ -16,7 +16,7 @@ import yaml
 from ensemble_runtime.commands.doctor.builtin_ensemble import write_ensemble
 from ensemble_runtime.commands.messages.profiling import BuiltinEnsemble, BuiltinEnsembleRequest
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.config.gpu_support import Finding
+from ensemble_runtime.config.capacity.gpu_support import Finding
 from ensemblectl.clients.gateway.load_generator import LoadOptions
 from ensemblectl.clients.gateway.server import get_json
 from ensemblectl.cluster.doctor import serving

@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ensemble_runtime.data.tables import csv_rows
-from ensemble_runtime.data.tables.csv_header import CsvHeader
-from ensemble_runtime.data.tables.csv_numbers import cast_numbers
-from ensemble_runtime.data.tables.csv_tables import read_table
+from ensemble_runtime.data.tables.csv import rows as csv_rows
+from ensemble_runtime.data.tables.csv.header import CsvHeader
+from ensemble_runtime.data.tables.csv.numbers import cast_numbers
+from ensemble_runtime.data.tables.csv.reader import read_table
 from ensemble_runtime.data.tables.parsing import ignore_warning, parse_column
 from ensemble_runtime.errors import DataError
 

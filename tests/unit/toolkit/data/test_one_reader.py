@@ -13,8 +13,8 @@ import pandas as pd
 import pytest
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.data.tables import csv_rows
 from ensemble_runtime.data.tables.columns import find_columns
+from ensemble_runtime.data.tables.csv import rows as csv_rows
 from ensemble_runtime.data.tables.file_records import KnownColumns, read_csv_request
 from ensemble_runtime.data.tables.parsing import ignore_warning
 from ensemble_runtime.data.tables.table_schema import TableSchema

@@ -15,7 +15,7 @@ from pydantic import ValidationError
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.data.saved_objects import identify_saved_object
 from ensemble_runtime.data.tables.columns import find_columns
-from ensemble_runtime.data.tables.csv_tables import read_table
+from ensemble_runtime.data.tables.csv.reader import read_table
 from ensemble_runtime.data.tables.table_schema import TableSchema
 from ensemble_runtime.server.gateway.protocol.columns import Field
 from ensemble_runtime.server.gateway.protocol.decoder import FieldMatcher

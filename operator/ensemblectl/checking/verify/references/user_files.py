@@ -16,7 +16,7 @@ import numpy as np
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.data.tables.batches import Selection, read_columns
 from ensemble_runtime.data.tables.columns import find_columns, list_columns_of_types
-from ensemble_runtime.data.tables.csv_tables import CsvReader
+from ensemble_runtime.data.tables.csv.reader import CsvReader
 from ensemble_runtime.data.tables.parsing import NULL_WORDS, ignore_warning, parse_column
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.npz import load_numpy_file

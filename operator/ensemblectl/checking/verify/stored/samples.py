@@ -18,7 +18,7 @@ from ensemble_runtime.checks.differences import ValuePair
 from ensemble_runtime.checks.samples import MAX_BYTES, SampleBatch, Samples, write_samples
 from ensemble_runtime.checks.tolerances import get_tolerance
 from ensemble_runtime.config import DeviceKind, Precision
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.verification import MemberDigests, hash_member, list_compactable_outputs
 from ensemble_runtime.programs.verification.digests import hash_rule
 from ensemblectl.checking.verify.members import ServedRows, request_members, start_server

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ensemble_runtime.config.rules import DEFAULT_RULE
+from ensemble_runtime.config.combining.rules import DEFAULT_RULE
 from ensemblectl.clients.host.client import run_runtime_command
 from ensemblectl.importing.describe.commands import UNPACK, UnpackedEnsemble, UnpackRequest
 from ensemblectl.importing.init.importers.base import ImportRequest

@@ -13,7 +13,7 @@ from statistics import fmean
 
 from ensemble_runtime.config import Predictions
 from ensemble_runtime.config.base import OutputKind
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemblectl.importing.init.decisions import Decisions
 from ensemblectl.importing.init.evidence import Evidence, InspectedModel

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from ensemble_runtime.config import Datatype, Predictions
 from ensemble_runtime.config.base import OutputKind
+from ensemble_runtime.config.combining.rules import LABEL_RULE
 from ensemble_runtime.config.model_description import LastOperator, SampleOutput
-from ensemble_runtime.config.rules import LABEL_RULE
 from ensemblectl.importing.init.decisions import Decisions
 from ensemblectl.importing.init.evidence import InspectedModel, most_common
 from ensemblectl.importing.init.names import is_label_name

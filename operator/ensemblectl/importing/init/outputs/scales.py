@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.config import OutputKind, TensorSpec
-from ensemble_runtime.config.stacking import is_stacked
+from ensemble_runtime.config.combining.stacking import is_stacked
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemblectl.importing.init.decisions import Decisions
 from ensemblectl.importing.init.evidence import Hints

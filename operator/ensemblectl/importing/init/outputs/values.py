@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from ensemble_runtime.config.base import OutputKind, Rule, Spread
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.model_description import TensorSignature
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import ManifestError
 from ensemblectl.importing.init.decisions import Decisions
 from ensemblectl.importing.init.evidence import Evidence

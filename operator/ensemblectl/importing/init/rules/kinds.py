@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from ensemble_runtime.config.base import OutputKind
+from ensemble_runtime.config.combining.rules import LABEL_RULE, rule_traits
 from ensemble_runtime.config.model_description import LastOperator, SampleOutput
-from ensemble_runtime.config.rules import LABEL_RULE, rule_traits
 from ensemblectl.importing.init.evidence import Evidence, Hints, InspectedModel, require_equal
 from ensemblectl.importing.init.names import find_spread, is_mean_name, is_score_name, is_value_name
 from ensemblectl.importing.init.rules import apply_rules

@@ -20,7 +20,7 @@ import onnxruntime
 from ensemble_runtime.checks.outputs import relative_difference
 from ensemble_runtime.checks.tolerances import get_rounding_tolerance
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
-from ensemble_runtime.config.sizes import has_large_rows
+from ensemble_runtime.config.capacity.sizes import has_large_rows
 from ensemble_runtime.data.storage.external_data import attach_external_data, has_bytes, total_model_bytes
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemble_runtime.models.backends.attributes import STANDBY_MODEL_BYTES

@@ -16,7 +16,7 @@ from typing import Any
 import onnxruntime
 
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.config.gpu_support import GpuPlatform, format_install_command
+from ensemble_runtime.config.capacity.gpu_support import GpuPlatform, format_install_command
 from ensemble_runtime.data.storage.external_data import has_marker
 from ensemble_runtime.errors import DeviceUnavailableError
 from ensemble_runtime.models.backends.checks import (

@@ -18,9 +18,9 @@ import onnxruntime
 from ensemble_runtime.data.storage.external_data import has_marker
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.backends.onnx.saturation import create_exact_session
-from ensemble_runtime.util.crash_isolation import run_in_child
 from ensemble_runtime.util.installation import suggest_extras
-from ensemble_runtime.util.process import crash_hint, describe_exit
+from ensemble_runtime.util.processes.crash_isolation import run_in_child
+from ensemble_runtime.util.processes.lifetime import crash_hint, describe_exit
 
 logger = logging.getLogger(__name__)
 

@@ -46,9 +46,9 @@ from ensemble_runtime.models.backends.trees.probing import (
 )
 from ensemble_runtime.models.devices.binding import thread_count
 from ensemble_runtime.models.devices.resources import read_process_memory
-from ensemble_runtime.util.crash_isolation import run_in_child
 from ensemble_runtime.util.optional_dependencies import import_library
-from ensemble_runtime.util.process import describe_exit
+from ensemble_runtime.util.processes.crash_isolation import run_in_child
+from ensemble_runtime.util.processes.lifetime import describe_exit
 
 logger = logging.getLogger(__name__)
 

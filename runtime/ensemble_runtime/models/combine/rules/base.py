@@ -28,7 +28,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Combination, Predictions, RuntimeConfig
-from ensemble_runtime.config.rules import RuleTraits
+from ensemble_runtime.config.combining.rules import RuleTraits
 from ensemble_runtime.models.members.postprocess import softmax
 
 Array = NDArray[Any]

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Rule
-from ensemble_runtime.config.rules import BUILTIN_TRAITS
+from ensemble_runtime.config.combining.rules import BUILTIN_TRAITS
 from ensemble_runtime.data.vision.box_fusion import DEFAULT_IOU_THRESHOLD, fuse_boxes
 from ensemble_runtime.models.combine.rules.base import Accumulator, Array, BufferedAccumulator, ElementwiseRule, Shares
 from ensemble_runtime.util.boxes import SCORE, sort_boxes, suppress_overlaps

@@ -20,7 +20,7 @@ from ensemble_runtime.config import (
     RuntimeConfig,
     TensorSpec,
 )
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.models.backends.base import default_cpu_device, make_trusted_source
 from ensemble_runtime.models.backends.registry import detect_format, read_signature
 from ensemble_runtime.models.combine.rules.base import (

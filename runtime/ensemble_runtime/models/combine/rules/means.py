@@ -7,7 +7,7 @@ import math
 import numpy as np
 
 from ensemble_runtime.config import Rule
-from ensemble_runtime.config.rules import BUILTIN_TRAITS
+from ensemble_runtime.config.combining.rules import BUILTIN_TRAITS
 from ensemble_runtime.models.combine.rules.base import (
     Accumulator,
     Array,

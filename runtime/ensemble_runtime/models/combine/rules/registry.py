@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from ensemble_runtime.config import Combination, Predictions, RuntimeConfig
-from ensemble_runtime.config.rules import LABEL_RULE, RULES, TRANSFORM_RULE, installed_rules, is_installed
+from ensemble_runtime.config.combining.rules import LABEL_RULE, RULES, TRANSFORM_RULE, installed_rules, is_installed
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.models.combine.rules.base import (
     ALL_ROWS,

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelSource, Predictions, Rule, RuntimeConfig
-from ensemble_runtime.config.rules import BUILTIN_TRAITS
+from ensemble_runtime.config.combining.rules import BUILTIN_TRAITS
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.backends.checks import check_outputs, find_non_finite_rows, warm_up
 from ensemble_runtime.models.backends.registry import read_signature

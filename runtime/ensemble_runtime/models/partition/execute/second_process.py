@@ -25,7 +25,7 @@ from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError
 from ensemble_runtime.models.devices.resources import core_quota, release_memory_eagerly, retain_freed_memory
 from ensemble_runtime.models.partition.execute.sessions import descriptor_path, make_run_callable, open_session
-from ensemble_runtime.util.process import die_with_pipe
+from ensemble_runtime.util.processes.lifetime import die_with_pipe
 
 CACHE_LINE = 64
 """Bytes per flag. Each has its own cache line to avoid false sharing."""

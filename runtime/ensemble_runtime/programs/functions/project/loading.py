@@ -30,7 +30,7 @@ from ensemble_runtime.programs.functions.project.listing_order import ListingOrd
 from ensemble_runtime.programs.functions.project.private_copy import locate, write_copy
 from ensemble_runtime.programs.functions.project.scratch import share_folder
 from ensemble_runtime.programs.functions.project.write_lock import WriteLock
-from ensemble_runtime.util.variables import apply_variables
+from ensemble_runtime.util.processes.variables import apply_variables
 
 logger = logging.getLogger(__name__)
 

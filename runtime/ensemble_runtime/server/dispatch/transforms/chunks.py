@@ -15,9 +15,9 @@ from dataclasses import replace
 import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.capacity.sizes import count_window_rows
 from ensemble_runtime.config.fusion import expand_fused_groups
 from ensemble_runtime.config.outputs import compared_output
-from ensemble_runtime.config.sizes import count_window_rows
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemble_runtime.server.dispatch.overtaking import OVERTAKING_PRIORITY

@@ -8,7 +8,7 @@ from functools import lru_cache, partial
 from typing import Any
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.sizes import MAX_TABLE_ROWS, is_table
+from ensemble_runtime.config.capacity.sizes import MAX_TABLE_ROWS, is_table
 from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.config.transforms.spec import BUDGET_BODIES, find_app_options, is_batched, runs_records
 from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT

@@ -23,7 +23,7 @@ import numpy as np
 
 from ensemble_runtime.checks.json_leaves import clear_json_parts
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spec import find_functions_options, is_batched, keeps_outputs, list_varying_keys
 from ensemble_runtime.models.evaluation.agreement import Outputs

@@ -11,7 +11,7 @@ import orjson
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, OutputKind, Predictions, RuntimeConfig, TensorSpec
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.transforms.spec import has_postprocess
 from ensemble_runtime.data.tables.unknown_categories import RESPONSE_PARAMETER
 from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Lease, Verdict

@@ -21,7 +21,7 @@ from ensemble_runtime.config.serving import MlflowPredictions
 from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.data.tables.batches import Selection
 from ensemble_runtime.data.tables.columns import find_columns
-from ensemble_runtime.data.tables.csv_tables import CsvReader, limit_request_columns
+from ensemble_runtime.data.tables.csv.reader import CsvReader, limit_request_columns
 from ensemble_runtime.data.tables.decoding import decode_lines
 from ensemble_runtime.data.tables.parsing import Warn
 from ensemble_runtime.data.tables.sent_requests import EXPECTED_BODY

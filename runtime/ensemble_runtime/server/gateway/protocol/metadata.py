@@ -9,7 +9,7 @@ from typing import Any
 import orjson
 
 from ensemble_runtime.config import DeviceKind, RuntimeConfig, TensorSpec
-from ensemble_runtime.config.combination import members_per_row
+from ensemble_runtime.config.combining.combination import members_per_row
 from ensemble_runtime.config.example_requests import list_configuration_examples
 from ensemble_runtime.config.explanation import list_explained_columns
 from ensemble_runtime.config.outputs import compared_output

@@ -20,9 +20,9 @@ import orjson
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.labels import LABEL_PARAMETER, list_labels, list_optional_labels
 from ensemble_runtime.config.outputs import compared_output
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec
 from ensemble_runtime.data.tables.column_values import RowIds, spell_id
 from ensemble_runtime.models.combine.disagreement import SIGNALS

@@ -23,7 +23,7 @@ from ensemble_runtime.config.record_columns import list_record_keys, order_colum
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spec import name_record_results
 from ensemble_runtime.data.tables.columns import find_columns
-from ensemble_runtime.data.tables.csv_tables import limit_request_columns, read_table
+from ensemble_runtime.data.tables.csv.reader import limit_request_columns, read_table
 from ensemble_runtime.data.tables.decoding import decode_lines
 from ensemble_runtime.data.tables.file_records import KnownColumns, read_csv_request
 from ensemble_runtime.data.tables.parsing import Warn

@@ -12,7 +12,7 @@ import orjson
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.sharding import shard_summed_members
+from ensemble_runtime.config.capacity.sharding import shard_summed_members
 from ensemble_runtime.models.backends.base import Array, dtype_of
 from ensemble_runtime.models.backends.checks import random_rows
 from ensemble_runtime.models.combine.rules.base import ElementwiseMaximum, WeightedSum

@@ -10,7 +10,7 @@ import signal
 from collections.abc import Callable
 
 from ensemble_runtime.errors import StartupError
-from ensemble_runtime.util.child_process import ChildCrashError, ForkedChild
+from ensemble_runtime.util.processes.child_process import ChildCrashError, ForkedChild
 
 
 class CheckProcess:

@@ -50,8 +50,8 @@ from ensemble_runtime.server.workers.transform.program import (
 )
 from ensemble_runtime.server.workers.transform.record_runner import RecordRunner
 from ensemble_runtime.server.workers.transform.session import WorkerSession
-from ensemble_runtime.util.fork_safety import ForkWatch
-from ensemble_runtime.util.shared_imports import reseed_libraries
+from ensemble_runtime.util.processes.fork_safety import ForkWatch
+from ensemble_runtime.util.processes.shared_imports import reseed_libraries
 
 logger = logging.getLogger(__name__)
 

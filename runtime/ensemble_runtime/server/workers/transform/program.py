@@ -11,9 +11,9 @@ import uvloop
 
 from ensemble_runtime.checks.samples import read_samples
 from ensemble_runtime.config import ModelFormat
-from ensemble_runtime.config.batch_sizes import Tuning
+from ensemble_runtime.config.capacity.batch_sizes import Tuning
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.transforms.spec import find_functions_options, runs_records
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.data.storage.cache import verified_path

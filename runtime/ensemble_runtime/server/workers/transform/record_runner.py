@@ -18,7 +18,7 @@ from functools import lru_cache
 from typing import Any
 
 from ensemble_runtime.config import DeviceKind, ModelFormat, RuntimeConfig
-from ensemble_runtime.config.sizes import MAX_TABLE_ROWS
+from ensemble_runtime.config.capacity.sizes import MAX_TABLE_ROWS
 from ensemble_runtime.config.transforms.base import is_member_output
 from ensemble_runtime.config.transforms.spec import keeps_outputs
 from ensemble_runtime.config.verification import SAMPLES_KEY

@@ -14,8 +14,8 @@ import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.call_outcomes import CallOutcome
+from ensemble_runtime.config.capacity.sizes import row_stride
 from ensemble_runtime.config.outputs import compared_output
-from ensemble_runtime.config.sizes import row_stride
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.combine.disagreement import SIGNALS, output_disagreement

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from ensemble_runtime.config import ModelSource, RuntimeConfig
-from ensemble_runtime.config.updates import SIDECARS_VARIABLE, RestartRequiredError, Update, Version
+from ensemble_runtime.config.rollouts.updates import SIDECARS_VARIABLE, RestartRequiredError, Update, Version
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.data.storage.cache import is_available_locally, trim_cache
 from ensemble_runtime.errors import DigestMismatchError

@@ -31,7 +31,7 @@ from ensemble_runtime.config import (
     Partition,
     PartitionObjective,
 )
-from ensemble_runtime.config.sizes import GPU_CELL_BYTES
+from ensemble_runtime.config.capacity.sizes import GPU_CELL_BYTES
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.partition.execute.executor import PROCESS_BYTES
 from ensemble_runtime.models.partition.graph import parse_graph

@@ -15,8 +15,8 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.analysis import SCALE_ROWS, Analysis, AnalysisState, AnalysisSums, Verdict, judge
-from ensemble_runtime.config.updates import Update, UpdateState, Version
+from ensemble_runtime.config.rollouts.analysis import SCALE_ROWS, Analysis, AnalysisState, AnalysisSums, Verdict, judge
+from ensemble_runtime.config.rollouts.updates import Update, UpdateState, Version
 from support.classifiers import MATRIX, ROWS, classify, infer, send_traffic, write_classifier
 from support.sample_transforms import declare
 

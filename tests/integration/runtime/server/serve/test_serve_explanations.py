@@ -12,7 +12,7 @@ import pytest
 import requests
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.updates import Update, Version
+from ensemble_runtime.config.rollouts.updates import Update, Version
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.server.gateway.explain.explainer import MAX_REQUESTS
 from support.shapley import write_background

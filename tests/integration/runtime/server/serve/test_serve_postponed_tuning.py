@@ -17,8 +17,8 @@ import onnx
 import pytest
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_runtime.config.batch_sizes import PROVISIONAL_VARIABLE, Tuning
-from ensemble_runtime.config.shared_decisions import DECISIONS_VARIABLE
+from ensemble_runtime.config.capacity.batch_sizes import PROVISIONAL_VARIABLE, Tuning
+from ensemble_runtime.config.rollouts.shared_decisions import DECISIONS_VARIABLE
 from ensemble_runtime.data.storage.artifacts import FOLDER_VARIABLE
 from support import faulty_engines
 

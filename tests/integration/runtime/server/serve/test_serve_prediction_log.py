@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from onnx import TensorProto, helper
 
 from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
-from ensemble_runtime.config.updates import Update, Version
+from ensemble_runtime.config.rollouts.updates import Update, Version
 from ensemble_runtime.server.gateway.telemetry.prediction_log import _to_nested_lists
 from support.suspension import HOUR_MS, suspended
 

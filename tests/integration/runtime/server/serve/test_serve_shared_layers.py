@@ -11,7 +11,7 @@ import pytest
 import tritonclient.http
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.updates import Update, Version
+from ensemble_runtime.config.rollouts.updates import Update, Version
 from support.frozen_backbones import CLASSES, COLUMNS, describe_file, make_net, make_rows, run_net, save_net
 from support.gpu.real_provider import environment
 from support.gpu.stub_libraries import UUID

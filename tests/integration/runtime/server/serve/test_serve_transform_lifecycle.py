@@ -20,7 +20,7 @@ import tritonclient.grpc
 from tritonclient.utils import InferenceServerException
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.updates import Update, Version
+from ensemble_runtime.config.rollouts.updates import Update, Version
 from support.sample_transforms import Action, compute_expected, declare, make_item
 from support.testbed.processes import free_ports
 

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.analysis import Analysis
-from ensemble_runtime.config.updates import Update, Version
+from ensemble_runtime.config.rollouts.analysis import Analysis
+from ensemble_runtime.config.rollouts.updates import Update, Version
 from support import sample_transforms
 from support.main_job import read_json
 from support.sample_transforms import compute_expected, declare, make_item

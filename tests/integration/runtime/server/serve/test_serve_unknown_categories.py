@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.updates import Update, Version
+from ensemble_runtime.config.rollouts.updates import Update, Version
 
 Document = dict[str, Any]
 CODE = """

@@ -28,7 +28,7 @@ import tritonclient.grpc
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.updates import Update, Version
+from ensemble_runtime.config.rollouts.updates import Update, Version
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.server.supervise.supervisor import fetch_models
 from support.gpu.real_provider import environment

@@ -17,7 +17,7 @@ from onnx import numpy_helper
 
 from ensemble_runtime.checks.samples import SampleBatch, Samples, read_samples, write_samples
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.updates import Update, Version
+from ensemble_runtime.config.rollouts.updates import Update, Version
 from ensemble_runtime.config.verification import hash_member
 from ensemble_runtime.errors import DigestMismatchError, VerificationError
 from ensemble_runtime.programs.verification.digests import hash_rule

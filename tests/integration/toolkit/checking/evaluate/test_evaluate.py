@@ -225,7 +225,7 @@ def test_detectors_are_scored_by_mean_average_precision(tmp_path: Path) -> None:
 
 PLUGINS = """
 from ensemble_runtime.models.combine.rules.base import ElementwiseRule, PerRowRule
-from ensemble_runtime.config.rules import RuleTraits
+from ensemble_runtime.config.combining.rules import RuleTraits
 
 class Total(ElementwiseRule):
     traits = RuleTraits()

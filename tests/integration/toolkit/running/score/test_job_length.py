@@ -8,7 +8,7 @@ import pytest
 from sklearn.linear_model import Ridge
 from typer.testing import CliRunner
 
-from ensemble_runtime.config.batch_sizes import Tuning
+from ensemble_runtime.config.capacity.batch_sizes import Tuning
 from ensemblectl.cli.main import app
 from ensemblectl.running.local.offline_plans import plan_known_job, plan_open_job
 from ensemblectl.running.local.private_server import read_offline_manifest

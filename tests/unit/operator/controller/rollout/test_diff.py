@@ -16,7 +16,7 @@ from ensemble_operator.controller.decision import (
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
 from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, compute_changes
 from ensemble_operator.manifests.revision import hash_pod_revision
-from ensemble_runtime.config.shared_decisions import DECISIONS_VARIABLE
+from ensemble_runtime.config.rollouts.shared_decisions import DECISIONS_VARIABLE
 from support.sample_plans import DIGESTS, SETTINGS, UID, cpu, make_ensemble, make_plan_on
 
 ENSEMBLE = make_ensemble()

@@ -31,8 +31,8 @@ from ensemble_operator.controller.settings import Settings
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.transform_profiling import make_transform_pod_name
 from ensemble_operator.manifests.transforms import get_transform_key
-from ensemble_runtime.config.analysis import AnalysisSums, Share
-from ensemble_runtime.config.updates import Update, UpdatePhase, UpdateState
+from ensemble_runtime.config.rollouts.analysis import AnalysisSums, Share
+from ensemble_runtime.config.rollouts.updates import Update, UpdatePhase, UpdateState
 from support.memory_cluster import Body, Cluster, InProcessScheduler
 from support.sample_objects import A100, ensemble, node, profile
 from support.simulated_cluster import SUCCEEDED

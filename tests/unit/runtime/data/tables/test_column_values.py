@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.config.combination import check_inputs
+from ensemble_runtime.config.combining.combination import check_inputs
 from ensemble_runtime.data.tables.column_values import ColumnValueError
 from ensemble_runtime.data.tables.columns import map_columns
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import Combination, Predictions
-from ensemble_runtime.config.rules import builtin_rules, rule_traits
+from ensemble_runtime.config.combining.rules import builtin_rules, rule_traits
 from ensemble_runtime.models.combine.rules.base import ALL_ROWS, combine_at_once
 from ensemble_runtime.models.combine.rules.registry import make_accumulator
 

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_runtime.config import Combination, Predictions, Rule, RuntimeConfig
-from ensemble_runtime.config.rules import builtin_rules
-from ensemble_runtime.config.sharding import expand_config, shard_summed_members
+from ensemble_runtime.config.capacity.sharding import expand_config, shard_summed_members
+from ensemble_runtime.config.combining.rules import builtin_rules
 from ensemble_runtime.models.combine.partial_sums import PartialSums
 from ensemble_runtime.models.combine.rules.base import ALL_ROWS, ElementwiseMaximum, WeightedSum
 from ensemble_runtime.models.combine.rules.registry import make_accumulator, partial_accumulator

@@ -11,7 +11,7 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.config import Rule, RuntimeConfig
-from ensemble_runtime.config.rules import RULES, RuleTraits, rule_traits
+from ensemble_runtime.config.combining.rules import RULES, RuleTraits, rule_traits
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.models.combine.rules.base import (
     Array,

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_runtime.config import Combination, ModelFormat, ModelSource, Predictions, Rule
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.models.combine.rules.base import member_shares
 from ensemble_runtime.models.combine.rules.means import EPSILON
 from ensemble_runtime.models.combine.rules.registry import make_accumulator

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.analysis import Analysis, Share, pool
+from ensemble_runtime.config.rollouts.analysis import Analysis, Share, pool
 from ensemble_runtime.models.evaluation.live_agreement import MirrorResult, RowComparator, VersionComparator
 
 ROWS = 32

@@ -7,7 +7,7 @@ import json
 import numpy as np
 import pytest
 
-from ensemble_runtime.config.analysis import SCALE_ROWS
+from ensemble_runtime.config.rollouts.analysis import SCALE_ROWS
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.models.evaluation.result_agreement import ResultComparator, flatten_result
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.analysis import Analysis, AnalysisSums, Verdict, judge, pool
+from ensemble_runtime.config.rollouts.analysis import Analysis, AnalysisSums, Verdict, judge, pool
 from ensemble_runtime.models.evaluation.live_agreement import MirrorResult, VersionComparator
 
 pytestmark = pytest.mark.lengthy

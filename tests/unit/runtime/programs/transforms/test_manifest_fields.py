@@ -13,7 +13,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.manifests.revision import hash_version
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.updates import check_in_place
+from ensemble_runtime.config.rollouts.updates import check_in_place
 from ensemble_runtime.errors import ManifestError
 
 SPEC = {

@@ -18,7 +18,7 @@ import pytest
 from hypothesis import settings
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.config.sharding import expand_config
+from ensemble_runtime.config.capacity.sharding import expand_config
 from ensemble_runtime.server.combiner import Combiner, CombinerLock, InlineCombiner
 from ensemble_runtime.server.dispatch.batching import Batcher
 from ensemble_runtime.server.dispatch.cascade import arithmetic

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from ensemble_runtime.config import MAX_MEMBERS
-from ensemble_runtime.config.analysis import AnalysisSums, Share
-from ensemble_runtime.config.differences import MAX_DIFFERENCES, MAX_KEY_LENGTH, Difference, Measure
+from ensemble_runtime.config.rollouts.analysis import AnalysisSums, Share
+from ensemble_runtime.config.rollouts.differences import MAX_DIFFERENCES, MAX_KEY_LENGTH, Difference, Measure
 from ensemble_runtime.server.shm.analysis_table import AnalysisTable
 
 

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_runtime.config import RuntimeConfig, Serving
-from ensemble_runtime.config.sharding import expand_config
-from ensemble_runtime.config.sizes import queue_rows, shared_memory_bound
+from ensemble_runtime.config.capacity.sharding import expand_config
+from ensemble_runtime.config.capacity.sizes import queue_rows, shared_memory_bound
 from ensemble_runtime.server.shm.arena import Arena
 
 SPARSE = 2**38

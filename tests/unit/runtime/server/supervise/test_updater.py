@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_runtime.config.updates import SIDECARS_VARIABLE, Update, UpdateState, Version
+from ensemble_runtime.config.rollouts.updates import SIDECARS_VARIABLE, Update, UpdateState, Version
 from ensemble_runtime.data.storage.cache import fetch_member
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.supervise import download_sidecar, updates

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ensemble_runtime.config.sharding import expand_config
+from ensemble_runtime.config.capacity.sharding import expand_config
 from ensemble_runtime.server.shm.codes import NORMAL
 from ensemble_runtime.server.shm.member_queue import recover_in_flight
 from ensemble_runtime.server.workers.remote.process import ConnectionConsumer, report_together

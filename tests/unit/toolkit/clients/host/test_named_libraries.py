@@ -66,7 +66,7 @@ def test_only_installed_packages_that_survive_a_fork_are_imported(tmp_path):
     names = ["absent", *(name.removeprefix("installed/") for name in modules)]
     script = f"""
 import sys
-from ensemble_runtime.util.shared_imports import preload_libraries
+from ensemble_runtime.util.processes.shared_imports import preload_libraries
 sys.path[:0] = [".", "installed"]
 preload_libraries({names})
 print(*sys.modules.keys() & {names})

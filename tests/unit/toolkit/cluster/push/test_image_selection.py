@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_runtime.config.gpu_support import BUILDS
+from ensemble_runtime.config.capacity.gpu_support import BUILDS
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.filesystems import StorageError
 from ensemblectl.cli.main import app

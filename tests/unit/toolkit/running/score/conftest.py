@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.data.tables import csv_rows
+from ensemble_runtime.data.tables.csv import rows as csv_rows
 from ensemblectl.cli.commands.score import score_locally
 from ensemblectl.cli.output import OutputFormat
 from ensemblectl.clients.gateway.inference import InferenceResult, validate_inputs

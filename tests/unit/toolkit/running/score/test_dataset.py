@@ -14,8 +14,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from ensemble_runtime.data.tables import csv_rows
 from ensemble_runtime.data.tables.batches import Selection, TableReader
+from ensemble_runtime.data.tables.csv import rows as csv_rows
 from ensemble_runtime.data.tables.parsing import ignore_warning
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.filesystems import StorageError

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.data.tables.columns import find_columns, map_columns
-from ensemble_runtime.data.tables.csv_tables import read_table
+from ensemble_runtime.data.tables.csv.reader import read_table
 from ensemble_runtime.errors import DataError
 from ensemblectl.clients.gateway.inference import validate_inputs
 from ensemblectl.clients.gateway.server import ServedModel, TensorMetadata

@@ -13,7 +13,7 @@ import pytest
 
 from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.config.transforms.base import ItemSpec
-from ensemble_runtime.data.tables import csv_rows
+from ensemble_runtime.data.tables.csv import rows as csv_rows
 from ensemble_runtime.errors import DataError
 from ensemblectl.clients.gateway.inference import InferenceResult
 from ensemblectl.clients.gateway.record_results import JsonResults, join_results

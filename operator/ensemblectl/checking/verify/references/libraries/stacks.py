@@ -11,7 +11,7 @@ from dataclasses import replace
 import numpy as np
 
 from ensemble_runtime.config import Member, Predictions, TensorSpec
-from ensemble_runtime.config.stacking import level_inputs, stacked_output
+from ensemble_runtime.config.combining.stacking import level_inputs, stacked_output
 from ensemblectl.checking.verify.commands import LibraryCheckRequest
 from ensemblectl.checking.verify.references.libraries.base import Array
 from ensemblectl.checking.verify.references.libraries.rows import UserRows

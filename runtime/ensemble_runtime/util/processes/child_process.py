@@ -32,7 +32,7 @@ from multiprocessing.connection import Connection, Pipe, wait
 from typing import IO, Any, NoReturn, Self
 
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.util.process import describe_exit, die_with_parent
+from ensemble_runtime.util.processes.lifetime import describe_exit, die_with_parent
 
 logger = logging.getLogger(__name__)
 

@@ -14,10 +14,10 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.data.tables.arrow_arrays import Column, match_cells
 from ensemble_runtime.data.tables.batches import Batch, Selection, TableReader, read_columns
-from ensemble_runtime.data.tables.csv_dates import DateSpeller
-from ensemble_runtime.data.tables.csv_header import HEAD_LINES, find_header
-from ensemble_runtime.data.tables.csv_numbers import DecimalMarkDetector, PlainNumbers, cast_numbers
-from ensemble_runtime.data.tables.csv_rows import Rows, RowSplitter, join_rows
+from ensemble_runtime.data.tables.csv.dates import DateSpeller
+from ensemble_runtime.data.tables.csv.header import HEAD_LINES, find_header
+from ensemble_runtime.data.tables.csv.numbers import DecimalMarkDetector, PlainNumbers, cast_numbers
+from ensemble_runtime.data.tables.csv.rows import Rows, RowSplitter, join_rows
 from ensemble_runtime.data.tables.parsing import (
     NULL_WORDS,
     TextColumns,

@@ -14,18 +14,18 @@ from typing import Annotated, Any, Protocol, Self
 
 from pydantic import Field, StringConstraints, ValidationError
 
-from ensemble_runtime.config.analysis import Analysis, AnalysisSums
 from ensemble_runtime.config.base import MAX_MEMBERS, DeviceKind, Name, Schema, format_path, optional
-from ensemble_runtime.config.combination import Cascade
+from ensemble_runtime.config.capacity.sharding import shard_summed_members
+from ensemble_runtime.config.capacity.sizes import batches_in_flight
+from ensemble_runtime.config.combining.combination import Cascade
+from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.explanation import BACKGROUND_KEY, Explanation
-from ensemble_runtime.config.fitted import Document, FittedFields, remove_fitted_fields
 from ensemble_runtime.config.fusion import expand_fused_groups
 from ensemble_runtime.config.member import Member, ModelSource
-from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.rollouts.analysis import Analysis, AnalysisSums
+from ensemble_runtime.config.rollouts.fitted import Document, FittedFields, remove_fitted_fields
 from ensemble_runtime.config.runtime_config import RuntimeConfig
 from ensemble_runtime.config.serving import Quorum
-from ensemble_runtime.config.sharding import shard_summed_members
-from ensemble_runtime.config.sizes import batches_in_flight
 from ensemble_runtime.config.transforms.spec import (
     Transformable,
     TransformSpec,

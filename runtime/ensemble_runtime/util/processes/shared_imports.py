@@ -15,9 +15,9 @@ from functools import partial
 from importlib.machinery import PathFinder
 from pathlib import Path
 
-from ensemble_runtime.util.crash_isolation import run_in_child
-from ensemble_runtime.util.fork_safety import list_native_threads
 from ensemble_runtime.util.optional_dependencies import preload
+from ensemble_runtime.util.processes.crash_isolation import run_in_child
+from ensemble_runtime.util.processes.fork_safety import list_native_threads
 
 logger = logging.getLogger(__name__)
 

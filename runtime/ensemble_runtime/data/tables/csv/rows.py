@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.data.tables.arrow_arrays import cast_to_numpy, import_arrow, take_positions
-from ensemble_runtime.data.tables.csv_header import CsvHeader
+from ensemble_runtime.data.tables.csv.header import CsvHeader
 from ensemble_runtime.data.tables.parsing import Warn
 from ensemble_runtime.errors import DataError
 

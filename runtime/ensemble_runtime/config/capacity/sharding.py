@@ -7,12 +7,12 @@ cell, and journals, recovery and health checks need no special case for remotes.
 from __future__ import annotations
 
 from ensemble_runtime.config.base import Datatype, OutputKind, Predictions
-from ensemble_runtime.config.combination import Combination
+from ensemble_runtime.config.combining.combination import Combination
+from ensemble_runtime.config.combining.rules import rule_traits
+from ensemble_runtime.config.combining.stacking import is_stacked
 from ensemble_runtime.config.member import TensorSpec
 from ensemble_runtime.config.outputs import is_plain_mean
-from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.runtime_config import Cell, RuntimeConfig
-from ensemble_runtime.config.stacking import is_stacked
 
 
 def expand_config(config: RuntimeConfig) -> RuntimeConfig:

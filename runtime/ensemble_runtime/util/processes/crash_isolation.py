@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from ensemble_runtime.util.child_process import ForkedChild, limit_time, wait_for_children
+from ensemble_runtime.util.processes.child_process import ForkedChild, limit_time, wait_for_children
 
 logger = logging.getLogger(__name__)
 

@@ -17,10 +17,10 @@ from ensemble_runtime.config import (
     RuntimeConfig,
     TensorSpec,
 )
+from ensemble_runtime.config.capacity.sharding import expand_config, shard_summed_members
+from ensemble_runtime.config.combining.stacking import is_stacked
 from ensemble_runtime.config.formats import SAVED_CLASS, SAVED_TORCH_CLASS, source_info
 from ensemble_runtime.config.fusion import computed_cells, partial_sum_leaders
-from ensemble_runtime.config.sharding import expand_config, shard_summed_members
-from ensemble_runtime.config.stacking import is_stacked
 
 DEFAULT_ARENA_BYTES = 256 * 2**20
 """Budget for the tensors of all queued rows if `serving.queueRows` is not set."""

@@ -19,8 +19,7 @@ from ensemble_runtime.config.base import (
     Schema,
     optional,
 )
-from ensemble_runtime.config.member import MAX_PADDED_TEXT_BYTES, Member, ModelSource, TensorSpec
-from ensemble_runtime.config.rules import (
+from ensemble_runtime.config.combining.rules import (
     DEFAULT_RULE,
     LABEL_RULE,
     MEAN_REPLACEMENTS,
@@ -28,6 +27,7 @@ from ensemble_runtime.config.rules import (
     is_installed,
     rule_traits,
 )
+from ensemble_runtime.config.member import MAX_PADDED_TEXT_BYTES, Member, ModelSource, TensorSpec
 
 FieldError = tuple[tuple[str | int, ...], str]
 """The path of an invalid field, and the error message."""

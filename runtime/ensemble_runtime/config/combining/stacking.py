@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from ensemble_runtime.config.base import Datatype, OutputKind
-from ensemble_runtime.config.combination import FieldError
+from ensemble_runtime.config.combining.combination import FieldError
 from ensemble_runtime.config.member import Member, Stack, TensorSpec
 
 

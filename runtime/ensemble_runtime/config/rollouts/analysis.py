@@ -4,7 +4,7 @@ Runtimes report `AnalysisSums`. The operator, or `ensemblectl up --watch`, adds 
 it likes, because the bounds are confidence sequences: they hold at all sample sizes at once (Robbins, "Statistical
 methods related to the law of the iterated logarithm", 1970).
 
-The results are judged by `config.differences`. Agreeing rows are counted instead if the user has set a limit for them,
+The results are judged by `differences`. Agreeing rows are counted instead if the user has set a limit for them,
 and if there are no differences: for outputs such as masks, and for one repeated record.
 """
 
@@ -19,7 +19,7 @@ from typing import Annotated, NamedTuple
 from pydantic import Field, StringConstraints
 
 from ensemble_runtime.config.base import MAX_MEMBERS, Name, Schema, optional
-from ensemble_runtime.config.differences import (
+from ensemble_runtime.config.rollouts.differences import (
     MAX_DIFFERENCES,
     MAX_KEY_LENGTH,
     RARE_SHARE,

@@ -1,0 +1,1 @@
+"""Reads CSV and TSV files as people and spreadsheets save them. `reader` is the entry point."""

@@ -1,0 +1,1 @@
+"""Child processes: running a step in one, its lifetime, and what is safe to share across a fork."""
