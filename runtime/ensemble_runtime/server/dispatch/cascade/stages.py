@@ -84,12 +84,13 @@ class CascadeStages:
     def outcomes(self, agreement: float | None = None) -> list[InferenceOutcome]:
         """Return the outcome for each possible last stage; `agreement` is the reduced target under load."""
         all_members = len(self._used[-1])
-        return [
-            COMPLETE
-            if len(used) == all_members and agreement is None
-            else InferenceOutcome(Verdict.COMPLETE, {}, used, agreement=agreement)
-            for used in self._used
-        ]
+        outcomes = []
+        for used in self._used:
+            if len(used) == all_members and agreement is None:
+                outcomes.append(COMPLETE)
+            else:
+                outcomes.append(InferenceOutcome(Verdict.COMPLETE, {}, used, agreement=agreement))
+        return outcomes
 
     def prepare(self, lease: Lease, rows: int) -> None:
         """Prepare a lease for a stage of `rows` rows. A single row is accumulated in place, so it is zeroed."""
