@@ -7,7 +7,7 @@ needs spare capacity, so only a few run at once.
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from ensemble_operator.api.runtime_upgrades import UpgradeProgress, select_upgrades
@@ -20,14 +20,21 @@ _POLL_SECONDS = 2.0
 
 
 def upgrade_ensembles(
-    cluster: Cluster, names: Sequence[str], *, all_namespaces: bool, limit: int, timeout: float
+    cluster: Cluster,
+    names: Sequence[str],
+    *,
+    all_namespaces: bool,
+    limit: int,
+    timeout: float,
+    report: Callable[[str], None],
 ) -> None:
-    """Restart each outdated ensemble once, wait for the rollouts, and print the result for each ensemble.
+    """Restart each outdated ensemble once, wait for the rollouts, and report the result for each ensemble.
 
     Args:
         names: The ensembles. Without any, all are selected.
         limit: The number of upgrades that may be in progress.
         timeout: The seconds to wait without any ensemble changing its state.
+        report: Receives a line with the result of each ensemble.
 
     Raises:
         EnsembleError: An ensemble remains on an older runtime, or an API request failed.
@@ -54,7 +61,7 @@ def upgrade_ensembles(
         if not selected and not is_waiting:
             break
         time.sleep(_POLL_SECONDS)
-    _report_results(ensembles)
+    _report_results(ensembles, report)
 
 
 def _list_ensembles(cluster: Cluster, names: Sequence[str], *, all_namespaces: bool) -> dict[str, KubeObject]:
@@ -70,16 +77,16 @@ def _read_progress(body: KubeObject) -> UpgradeProgress:
     return UpgradeProgress.parse(get_status(body), body["metadata"]["generation"])
 
 
-def _report_results(ensembles: Mapping[str, KubeObject]) -> None:
+def _report_results(ensembles: Mapping[str, KubeObject], report: Callable[[str], None]) -> None:
     if not ensembles:
         note("no ensembles found")
     left = 0
     for key, body in ensembles.items():
         state = _read_progress(body).state
         if state in (RuntimeState.CURRENT, RuntimeState.PINNED):
-            print(f"{key}: {state}")
+            report(f"{key}: {state}")
         else:
-            print(f"{key}: {state or 'Unknown'}: {_explain_failure(body)}")
+            report(f"{key}: {state or 'Unknown'}: {_explain_failure(body)}")
             left += 1
     if left:
         count = f"{left} of {len(ensembles)} ensembles"

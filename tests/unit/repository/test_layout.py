@@ -67,7 +67,8 @@ def test_only_the_commands_and_the_controller_print() -> None:
             if isinstance(node, ast.Name | ast.Attribute)
         }
         if names & {"print", "sys.stdout", "sys.stderr"}:
-            printing.add(path.relative_to(package).parts[1])
+            folders = path.relative_to(package).parts
+            printing.add("host" if folders[1:3] == ("clients", "host") else folders[1])
     assert "cli" in printing
     assert printing <= {"cli", "controller", "host"}
 

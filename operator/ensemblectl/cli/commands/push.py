@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -89,7 +90,15 @@ def push(
     images = ImageOptions(image, build_image, build_context, builder, base_image, platform, variant)
     destination = _check_arguments(destination, secret)
     _check_image_options(images, dry_run=dry_run)
-    push_ensemble(file, destination, images, secret=secret, dry_run=dry_run, discards_writes=discard_writes)
+    push_ensemble(
+        file,
+        destination,
+        images,
+        secret=secret,
+        dry_run=dry_run,
+        discards_writes=discard_writes,
+        write=sys.stdout.write,
+    )
 
 
 def _check_arguments(destination: str, secret: str | None) -> str:

@@ -70,4 +70,6 @@ def upgrade(
     if bool(names) == (everything or all_namespaces):
         raise typer.BadParameter("expected either names, or --all or --all-namespaces")
     cluster = connect(context, namespace)
-    upgrade_ensembles(cluster, names or (), all_namespaces=all_namespaces, limit=max_concurrent, timeout=timeout)
+    upgrade_ensembles(
+        cluster, names or (), all_namespaces=all_namespaces, limit=max_concurrent, timeout=timeout, report=print
+    )

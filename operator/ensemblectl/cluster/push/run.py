@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 import tempfile
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -45,9 +44,18 @@ _MAX_ANNOTATION_BYTES = 2**18
 
 
 def push_ensemble(
-    file: Path, destination: str, images: ImageOptions, *, secret: str | None, dry_run: bool, discards_writes: bool
+    file: Path,
+    destination: str,
+    images: ImageOptions,
+    *,
+    secret: str | None,
+    dry_run: bool,
+    discards_writes: bool,
+    write: Callable[[str], object],
 ) -> None:
-    """Upload the local files of a manifest, and only then print the manifest for a cluster.
+    """Upload the local files of a manifest, and only then pass the manifest for a cluster to `write`.
+
+    A dry run passes it the list of files instead.
 
     Raises:
         EnsembleError: The manifest does not suit a cluster, a file is missing or has changed, or an upload failed.
@@ -75,7 +83,7 @@ def push_ensemble(
     if bundles:
         warn_if_password_expires(destination, has_secret=secret is not None)
     if dry_run:
-        _list_files(bundles)
+        _list_files(bundles, write)
     pin_environment(document, spec, destination, images, bundles, dry_run=dry_run)
     if dry_run:
         return
@@ -87,15 +95,15 @@ def push_ensemble(
     for field, bundle in bundles.items():
         get_field(document, field).update(uri=uris[bundle], sha256=bundle.sha256)
     _print_advice(document, bundles, destination)
-    sys.stdout.write(format_documents(resources))
+    write(format_documents(resources))
 
 
-def _list_files(bundles: Mapping[FieldPath, Bundle]) -> None:
+def _list_files(bundles: Mapping[FieldPath, Bundle], write: Callable[[str], object]) -> None:
     width = max((len(spell(field)) for field in bundles), default=0)
     for field, bundle in bundles.items():
         remark = "  (samples: contains your data)" if field in DATA_FIELDS else ""
         for file in bundle.files:
-            print(f"{spell(field):<{width}}  {decimal(file.size):>10}  {os.path.relpath(file.path)}{remark}")
+            write(f"{spell(field):<{width}}  {decimal(file.size):>10}  {os.path.relpath(file.path)}{remark}\n")
     note("dry run: nothing was uploaded")
 
 
