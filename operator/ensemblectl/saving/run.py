@@ -40,7 +40,7 @@ from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.running.user_state import preserve_changing_state, preserve_user_state
 from ensemblectl.saving.tensors.limits import describe_columns, list_limits
 from ensemblectl.saving.tensors.padding import describe_paddings
-from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.saving.tensors.signature import SavedSignature
 from ensemblectl.saving.writing.direct import drop_transform
 from ensemblectl.saving.writing.folder import MANIFEST, ORIGINALS, draft_folder
 from ensemblectl.saving.writing.gpu_settings import allows_gpus, describe_precisions, list_gpu_members
@@ -194,7 +194,7 @@ def _write_folder(
     )
 
 
-def _list_member_limits(observation: Observation, signature: Signature, draft: Path) -> list[str]:
+def _list_member_limits(observation: Observation, signature: SavedSignature, draft: Path) -> list[str]:
     if observation.plain.definition.predict is not None:
         return list_limits(signature, has_originals=True) if observation.originals else []
     takes_any_rows = signature.results is not None and not signature.is_batched

@@ -10,7 +10,7 @@ from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
-from ensemble_runtime.data.storage.download import HttpStatusError, open_http, read_document, redact_uri
+from ensemble_runtime.data.storage.download import RejectedDownloadError, open_http, read_document, redact_uri
 from ensemble_runtime.errors import ModelUnavailableError
 
 _REGISTERED = re.compile(r"models:/(?P<name>[^/@]+)(@(?P<alias>[\w-]+)|/(?P<version>[0-9]+)|/(?P<stage>[A-Za-z]+))")
@@ -66,7 +66,7 @@ class _TrackingServer:
         try:
             with open_http(url, where=self.uri) as file:
                 content = read_document(file, self.uri)
-        except HttpStatusError as error:
+        except RejectedDownloadError as error:
             remedy = f"check that {self.url} has this ID, or this name and alias or version"
             if error.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
                 remedy = "set MLFLOW_TRACKING_TOKEN, or MLFLOW_TRACKING_USERNAME and MLFLOW_TRACKING_PASSWORD"

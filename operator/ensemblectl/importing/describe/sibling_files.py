@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from ensemble_runtime.config import ModelFormat, ModelSource
 from ensemble_runtime.data.storage.cache import FetchedModel, fetch, sibling_uri
-from ensemble_runtime.data.storage.download import HttpStatusError, redact_uri
+from ensemble_runtime.data.storage.download import RejectedDownloadError, redact_uri
 from ensemble_runtime.errors import ModelUnavailableError
 
 _MAX_DOCUMENT_BYTES = 2**24
@@ -82,12 +82,12 @@ def list_sibling_uris(model: str, name: str) -> list[str]:
 
 def _is_missing(error: ModelUnavailableError) -> bool:
     """Return whether the file certainly does not exist. S3 returns 403 for both missing and forbidden files."""
-    if isinstance(error, HttpStatusError):
+    if isinstance(error, RejectedDownloadError):
         return error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.GONE)
     return isinstance(error.__cause__, FileNotFoundError | NotADirectoryError)
 
 
 def _is_outage(error: ModelUnavailableError) -> bool:
-    if isinstance(error, HttpStatusError):
+    if isinstance(error, RejectedDownloadError):
         return error.status >= HTTPStatus.TOO_MANY_REQUESTS
     return isinstance(error.__cause__, TimeoutError)

@@ -32,7 +32,7 @@ from ensemble_runtime.data.saved_objects import SAVED_OBJECT_SUFFIXES, is_pickle
 from ensemble_runtime.data.storage.buckets import BucketFolder, list_bucket
 from ensemble_runtime.data.storage.cache import open_artifact
 from ensemble_runtime.data.storage.download import (
-    HttpStatusError,
+    RejectedDownloadError,
     describe_io_error,
     open_remote,
     read_document,
@@ -288,7 +288,7 @@ def _parse_mlflow_tensor(tensor: Any) -> TensorSignature:
 def _exists(location: str) -> bool:
     if "://" not in location:
         return Path(location).exists()
-    with contextlib.suppress(FileNotFoundError, HttpStatusError), open_remote(location):
+    with contextlib.suppress(FileNotFoundError, RejectedDownloadError), open_remote(location):
         return True
     return False
 

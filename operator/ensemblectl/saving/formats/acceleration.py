@@ -10,7 +10,7 @@ from ensemble_runtime.models.engines.openvino import explain_missing_openvino
 from ensemble_runtime.models.engines.trees.availability import explain_missing_kernel
 from ensemble_runtime.models.engines.trees.compiler import has_numba
 from ensemblectl.saving.formats.stored import ACCELERATED, NOT_ACCELERATED, StoredMember
-from ensemblectl.saving.reading.definition import Model
+from ensemblectl.saving.reading.definition import LiveModel
 
 _IN_LIBRARY = f"{NOT_ACCELERATED}; it runs in its own library"
 _LACKS_ENGINE = "lacks an engine here"
@@ -47,7 +47,7 @@ def _describe_installed_engines(member: StoredMember) -> str:
 
 
 def describe_acceleration(
-    models: Sequence[Model], stored: Sequence[StoredMember], spec: Mapping[str, Any]
+    models: Sequence[LiveModel], stored: Sequence[StoredMember], spec: Mapping[str, Any]
 ) -> dict[str, str]:
     """Return each member's description under the final manifest, in which `save` or the user may disable engines."""
     settings = {member["name"]: member.get("engines") for member in spec["members"]}

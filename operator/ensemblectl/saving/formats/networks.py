@@ -41,7 +41,7 @@ from ensemblectl.saving.formats.stored import (
     check_outputs,
     naming_shapes,
 )
-from ensemblectl.saving.reading.definition import Model
+from ensemblectl.saving.reading.definition import LiveModel
 from ensemblectl.saving.reading.module_state import preserve_module
 from ensemblectl.saving.running.prober import call_with_limit
 from ensemblectl.util.messages import note, show_notes
@@ -63,7 +63,7 @@ class _FrozenError(UnsuitableError):
 class _Exportable(torch.nn.Module):  # type: ignore[misc]
     """Gives a module the flat inputs and outputs of the pipeline."""
 
-    def __init__(self, model: Model, layout: MemberLayout) -> None:
+    def __init__(self, model: LiveModel, layout: MemberLayout) -> None:
         super().__init__()
         self.model = model.unwrapped
         self._mode = model.needed_mode

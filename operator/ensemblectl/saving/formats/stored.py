@@ -22,7 +22,7 @@ from ensemble_runtime.programs.functions.layout import IndexRanges, MemberLayout
 from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemblectl.saving.packing.captures import Captures
 from ensemblectl.saving.packing.user_code import is_user_module
-from ensemblectl.saving.reading.definition import Model
+from ensemblectl.saving.reading.definition import LiveModel
 from ensemblectl.saving.running.prober import Prober
 
 CAUSE_CHARACTERS = 160
@@ -47,7 +47,7 @@ class Example:
 class MemberTask:
     """A member to write."""
 
-    model: Model
+    model: LiveModel
     layout: MemberLayout
     inputs: Sequence[TensorSpec]
     outputs: Sequence[TensorSpec]

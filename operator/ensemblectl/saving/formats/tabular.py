@@ -24,7 +24,7 @@ from ensemblectl.importing.authoring.columns import is_category_use
 from ensemblectl.saving.formats.acceleration import describe_estimator_engines, describe_tree_engines
 from ensemblectl.saving.formats.stored import MemberTask, StoredMember, UnsuitableError, check_outputs
 from ensemblectl.saving.packing.pickling import pickle_estimator
-from ensemblectl.saving.reading.definition import Kind, Model
+from ensemblectl.saving.reading.definition import Kind, LiveModel
 
 
 def _describe(model: Any) -> Estimator:
@@ -52,7 +52,7 @@ def list_features(model: Any) -> Sequence[Feature]:
     return ()
 
 
-def has_dense_trees(model: Model) -> bool:
+def has_dense_trees(model: LiveModel) -> bool:
     """Return whether a model has trees for the kernel, which read a sparse matrix as they do a dense one."""
     with suppress(Exception):  # the model will become a Python member
         if model.kind is Kind.TABULAR and not _has_xgboost(model.model):
@@ -75,7 +75,7 @@ def list_category_columns(model: Any) -> set[str | int]:
     return names
 
 
-def is_classifier(model: Model) -> bool:
+def is_classifier(model: LiveModel) -> bool:
     """Return whether a model is known to return probabilities."""
     if model.method not in (None, "predict_proba"):
         return False

@@ -25,9 +25,9 @@ from ensemble_runtime.programs.transforms.chain import count_rows
 from ensemble_runtime.programs.transforms.validation import conform_tensors
 from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import encode_sample, encode_texts
-from ensemblectl.saving.running.plain import PlainEnsemble, Run
+from ensemblectl.saving.running.plain import EnsembleRun, PlainEnsemble
 from ensemblectl.saving.tensors.rules import RuleSetup
-from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.saving.tensors.signature import SavedSignature
 
 if TYPE_CHECKING:
     pass
@@ -63,7 +63,9 @@ class StoredCases:
         return StoredCases([*self.cases[: self.synthetic.start], *self.cases[self.synthetic.stop :]], range(0))
 
 
-def list_cases(plain: PlainEnsemble, signature: Signature, rule: RuleSetup | None, sample_runs: int) -> StoredCases:
+def list_cases(
+    plain: PlainEnsemble, signature: SavedSignature, rule: RuleSetup | None, sample_runs: int
+) -> StoredCases:
     """Return as many cases as the file may hold.
 
     The probes with missing values follow the first run, because a replica checks only the first cases.
@@ -94,7 +96,7 @@ def limit_cases(
 
 
 def _make_cases(
-    plain: PlainEnsemble, signature: Signature, rule: RuleSetup | None, index: int
+    plain: PlainEnsemble, signature: SavedSignature, rule: RuleSetup | None, index: int
 ) -> Iterator[StoredRequest]:
     """Yield one request for a run, or one for each record if a server calls the functions with single records."""
     run = signature.runs[index]
@@ -111,19 +113,19 @@ def _make_cases(
             yield _make_case(signature, rule, _take_record(run, record), slice_rows(signature.rows[index], record, 1))
 
 
-def _take_record(run: Run, record: int) -> Run:
+def _take_record(run: EnsembleRun, record: int) -> EnsembleRun:
     outputs = {name: flat.take_rows([record]) for name, flat in run.outputs.items()}
-    return Run(run.sample.take([record]), (), outputs, run.results[record : record + 1])
+    return EnsembleRun(run.sample.take([record]), (), outputs, run.results[record : record + 1])
 
 
-def _encode_rows(signature: Signature, run: Run) -> Tensors:
+def _encode_rows(signature: SavedSignature, run: EnsembleRun) -> Tensors:
     rows: dict[str, Array] = {}
     for function, flat in zip(signature.layout.functions, run.arguments, strict=True):
         rows |= encode_leaves(function.arguments, flat.leaves)
     return rows
 
 
-def _make_case(signature: Signature, rule: RuleSetup | None, run: Run, rows: Tensors) -> StoredRequest:
+def _make_case(signature: SavedSignature, rule: RuleSetup | None, run: EnsembleRun, rows: Tensors) -> StoredRequest:
     inputs = encode_sample(signature.layout.record, run.sample)
     rows = conform_tensors("save", rows, map(ItemSpec.from_tensor, signature.inputs), count_rows(rows))
     results = stack_results(run.results, signature.results or ())
@@ -137,7 +139,7 @@ def _make_case(signature: Signature, rule: RuleSetup | None, run: Run, rows: Ten
     return StoredRequest(inputs, results, [RowBatch(rows, outputs)])
 
 
-def _name_own_outputs(signature: Signature, run: Run) -> Tensors:
+def _name_own_outputs(signature: SavedSignature, run: EnsembleRun) -> Tensors:
     specs = {spec.name: spec for spec in signature.outputs}
     outputs = {}
     for member in signature.layout.members:
@@ -152,7 +154,7 @@ def encode_output(values: Array, spec: TensorSpec) -> Array:
     return encode_texts(values) if spec.text else values.astype(spec.numpy)
 
 
-def _name_rule_inputs(signature: Signature, rule: RuleSetup, run: Run) -> Tensors:
+def _name_rule_inputs(signature: SavedSignature, rule: RuleSetup, run: EnsembleRun) -> Tensors:
     outputs = {}
     for spec, stacked in zip(rule.outputs, rule.convert_outputs(signature.members, run.outputs), strict=True):
         for member, values in zip(signature.members, stacked, strict=True):

@@ -25,15 +25,15 @@ from ensemble_runtime.checks.requests import ClockUse
 from ensemble_runtime.checks.samples import REPLICA_REQUESTS
 from ensemble_runtime.programs.verification.clock import ClockWatch
 from ensemblectl.saving.packing.pickling import pickle_objects
-from ensemblectl.saving.reading.definition import Model
+from ensemblectl.saving.reading.definition import LiveModel
 from ensemblectl.saving.running.equality import are_same_results, is_same_output, is_same_run, is_same_value
-from ensemblectl.saving.running.plain import PlainEnsemble, Run
-from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.saving.running.plain import EnsembleRun, PlainEnsemble
+from ensemblectl.saving.tensors.signature import SavedSignature
 
 _STEP_SECONDS = 0.5
 """No further run of a step is observed after this time."""
 
-_Step = Callable[[Any, Run], bool]
+_Step = Callable[[Any, EnsembleRun], bool]
 """Repeats a step of a run with some function or model, and returns whether the result is the same."""
 
 _FIRST_SHIFT_SECONDS = 20 * 365 * 86_400
@@ -42,7 +42,9 @@ _SHIFT_STEP_SECONDS = 37 * 86_400 + 5 * 3600 + 7 * 60 + 11.3
 """Each reading has another month, weekday and hour, and each measured duration is long."""
 
 
-def find_clock_use(plain: PlainEnsemble, signature: Signature, runs: Sequence[Run], warnings: list[str]) -> ClockUse:
+def find_clock_use(
+    plain: PlainEnsemble, signature: SavedSignature, runs: Sequence[EnsembleRun], warnings: list[str]
+) -> ClockUse:
     """Observe each step on the first runs, and add a warning for each that reads the clock."""
     definition = plain.definition
     runs = runs[:REPLICA_REQUESTS]
@@ -74,28 +76,28 @@ def find_clock_use(plain: PlainEnsemble, signature: Signature, runs: Sequence[Ru
     return ClockUse(tuple(inputs), tuple(members), has_dated_results)
 
 
-def have_expired(plain: PlainEnsemble, runs: Sequence[Run]) -> bool:
+def have_expired(plain: PlainEnsemble, runs: Sequence[EnsembleRun]) -> bool:
     """Return whether plain Python itself returns something else by now."""
     return not all(is_same_run(run, plain.run(run.sample)) for run in runs)
 
 
-def _preprocess(plain: PlainEnsemble, index: int, code: Any, run: Run) -> bool:
+def _preprocess(plain: PlainEnsemble, index: int, code: Any, run: EnsembleRun) -> bool:
     function = replace(plain.definition.functions[index], function=code)
     return is_same_value(run.arguments[index], plain.call_function(function, run.sample))
 
 
-def _predict(plain: PlainEnsemble, model: Model, code: Any, run: Run) -> bool:
+def _predict(plain: PlainEnsemble, model: LiveModel, code: Any, run: EnsembleRun) -> bool:
     output = plain.predict(replace(model, model=code), run.arguments[model.function])
     return is_same_output(run.outputs[model.name], output)
 
 
-def _combine(plain: PlainEnsemble, code: Any, run: Run) -> bool:
+def _combine(plain: PlainEnsemble, code: Any, run: EnsembleRun) -> bool:
     variant = copy(plain)
     variant.definition = replace(plain.definition, combine=code)
     return are_same_results(run.results, variant.combine(run.sample, run.outputs))
 
 
-def _is_dated(plain: PlainEnsemble, code: Any, step: _Step, runs: Sequence[Run]) -> bool:
+def _is_dated(plain: PlainEnsemble, code: Any, step: _Step, runs: Sequence[EnsembleRun]) -> bool:
     """Return whether the time may change a step's results. It does not if the step only logs its duration."""
     if not _reads_clock(plain, partial(step, code), runs):
         return False
@@ -106,10 +108,10 @@ def _is_dated(plain: PlainEnsemble, code: Any, step: _Step, runs: Sequence[Run])
     return not all(plain.prober.attempt(step, shifted, run) for run in islice(cycle(runs), REPLICA_REQUESTS))
 
 
-def _reads_clock(plain: PlainEnsemble, step: Callable[[Run], object], runs: Sequence[Run]) -> bool:
+def _reads_clock(plain: PlainEnsemble, step: Callable[[EnsembleRun], object], runs: Sequence[EnsembleRun]) -> bool:
     watch = ClockWatch()
 
-    def observe(run: Run) -> None:
+    def observe(run: EnsembleRun) -> None:
         with watch.observe():
             step(run)
 
@@ -121,7 +123,7 @@ def _reads_clock(plain: PlainEnsemble, step: Callable[[Run], object], runs: Sequ
     return watch.has_read_clock
 
 
-def _copy_with_shifted_clock(function: Any, members: Sequence[Model]) -> Any:
+def _copy_with_shifted_clock(function: Any, members: Sequence[LiveModel]) -> Any:
     """Return a copy of a function or a model. Installed packages, and all other clocks, still read the real time."""
     pickled = pickle_objects("a step that reads the clock", {"step": function}, (), members=members)
     return _ShiftingUnpickler(pickled.content).load()["step"]

@@ -40,12 +40,12 @@ from ensemblectl.saving.observing.own_models import measure_drift, run_own_model
 from ensemblectl.saving.observing.tracing import CallTracer, ProgramTrace, TracedCall, trace_sample
 from ensemblectl.saving.observing.whole_data import check_index_unneeded
 from ensemblectl.saving.packing.outside import record_opened_files
-from ensemblectl.saving.reading.definition import Definition, Model
+from ensemblectl.saving.reading.definition import Definition, LiveModel
 from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.equality import are_same_results, is_same_output, is_same_value
 from ensemblectl.saving.running.ledger import MAX_RUNS
-from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
+from ensemblectl.saving.running.plain import EnsembleRun, Flat, PlainEnsemble
 from ensemblectl.saving.running.repetition import RepetitionWatch
 from ensemblectl.saving.running.user_state import list_functions
 from ensemblectl.saving.tensors.rules import Weighting, attach_rule, set_up_rule
@@ -59,7 +59,7 @@ _STATE_NOTE = (
     "steps to restore it, which is slower"
 )
 
-_RunVariant = Callable[[PlainEnsemble], list[Run]]
+_RunVariant = Callable[[PlainEnsemble], list[EnsembleRun]]
 
 
 def observe_composed(workspace: Workspace, definition: Definition, weighting: Weighting | None) -> Observation:
@@ -94,7 +94,7 @@ class _Fallback(NamedTuple):
 
 def _run_with_fallbacks(
     definition: Definition, record: Record, run_variant: _RunVariant
-) -> tuple[PlainEnsemble, list[Run]]:
+) -> tuple[PlainEnsemble, list[EnsembleRun]]:
     """Return the first variant that runs, whose `notes` name its fallbacks, and its runs.
 
     Raises:
@@ -167,10 +167,10 @@ class _VariantRunner:
         self._workspace = workspace
         self._ledger = workspace.ledger
         self._weighting = weighting
-        self._batches: Sequence[Run] = ()
+        self._batches: Sequence[EnsembleRun] = ()
         """The only runs that batched functions with side effects get."""
 
-    def run(self, plain: PlainEnsemble) -> list[Run]:
+    def run(self, plain: PlainEnsemble) -> list[EnsembleRun]:
         """Return the runs of one variant with their results, and seal it if its functions have side effects.
 
         Raises:
@@ -217,7 +217,7 @@ class _VariantRunner:
                 check_index_unneeded(plain, self._workspace.data, sample)
             raise
 
-    def _attach_rule(self, plain: PlainEnsemble, runs: list[Run]) -> list[Run]:
+    def _attach_rule(self, plain: PlainEnsemble, runs: list[EnsembleRun]) -> list[EnsembleRun]:
         """`postprocess` follows all other steps of all records, so each is preprocessed again if it has a run left."""
         ledger = self._ledger
         has_run_left = not plain.definition.is_batched and max(ledger.counts.values()) < MAX_RUNS
@@ -240,7 +240,7 @@ class _VariantRunner:
         plain.keeps_state = True
         return runs
 
-    def _repeat_runs(self, plain: PlainEnsemble, runs: Sequence[Run], watch: RepetitionWatch) -> None:
+    def _repeat_runs(self, plain: PlainEnsemble, runs: Sequence[EnsembleRun], watch: RepetitionWatch) -> None:
         """Enter the state and the randomness of the functions in the ledger."""
         ledger = self._ledger
 
@@ -257,7 +257,7 @@ class _VariantRunner:
         else:
             watch.assume_state()
 
-    def _seal(self, plain: PlainEnsemble, runs: Sequence[Run]) -> None:
+    def _seal(self, plain: PlainEnsemble, runs: Sequence[EnsembleRun]) -> None:
         """End the runs of functions with side effects.
 
         A server repeats the records of a batch, to check it and to find the one at fault. So batched functions get
@@ -272,7 +272,7 @@ class _VariantRunner:
         compare_with_batches(runs, batches)
         plain.is_sealed = True
 
-    def _check_batch_size(self, plain: PlainEnsemble, runs: Sequence[Run]) -> None:
+    def _check_batch_size(self, plain: PlainEnsemble, runs: Sequence[EnsembleRun]) -> None:
         """Raise `SaveError` if batched functions need single rows, or are wrong on those that they get."""
         workspace = self._workspace
         if plain.definition.takes_single_rows:
@@ -297,7 +297,7 @@ def _can_share_request(sample: Sample, layout: Record) -> bool:
     return True
 
 
-def _trace_member(plain: PlainEnsemble, tracer: CallTracer, model: Model, arguments: Flat) -> Flat:
+def _trace_member(plain: PlainEnsemble, tracer: CallTracer, model: LiveModel, arguments: Flat) -> Flat:
     output, seconds = tracer.call_model(model.name, partial(plain.predict, model, arguments))
     if model.name in tracer.effects:
         raise MemberEffectError(
@@ -308,14 +308,14 @@ def _trace_member(plain: PlainEnsemble, tracer: CallTracer, model: Model, argume
     return output
 
 
-def _build_run(definition: Definition, trace: ProgramTrace) -> Run:
+def _build_run(definition: Definition, trace: ProgramTrace) -> EnsembleRun:
     """Return a trace as a run, in which the members of one function share its result."""
     arguments = {model.function: call.arguments for model, call in zip(definition.models, trace.calls, strict=True)}
     outputs = {call.model: call.output for call in trace.calls}
-    return Run(trace.sample, list(arguments.values()), outputs, trace.results)
+    return EnsembleRun(trace.sample, list(arguments.values()), outputs, trace.results)
 
 
-def _is_repeatable(plain: PlainEnsemble, run: Run) -> bool:
+def _is_repeatable(plain: PlainEnsemble, run: EnsembleRun) -> bool:
     """Run the functions again, and return whether they return the same."""
     try:
         arguments = plain.preprocess(run.sample)
@@ -325,7 +325,7 @@ def _is_repeatable(plain: PlainEnsemble, run: Run) -> bool:
     return all(map(is_same_value, run.arguments, arguments)) and are_same_results(run.results, results)
 
 
-def _check_members_repeatable(plain: PlainEnsemble, run: Run) -> None:
+def _check_members_repeatable(plain: PlainEnsemble, run: EnsembleRun) -> None:
     """Raise `SaveError` if a member returns another output for the same arguments."""
     for model in plain.definition.models:
         if not is_same_output(run.outputs[model.name], plain.predict(model, run.arguments[model.function])):
@@ -335,7 +335,7 @@ def _check_members_repeatable(plain: PlainEnsemble, run: Run) -> None:
             )
 
 
-def _probe_kept_state(plain: PlainEnsemble, runs: Sequence[Run]) -> None:
+def _probe_kept_state(plain: PlainEnsemble, runs: Sequence[EnsembleRun]) -> None:
     """Set `plain.keeps_state` for code that leaves a value for its last function, such as a scaler that it has fitted.
 
     Other records are preprocessed in between, as they are in a server.
@@ -350,7 +350,7 @@ def _probe_kept_state(plain: PlainEnsemble, runs: Sequence[Run]) -> None:
             return
 
 
-def _is_unchanged_after(plain: PlainEnsemble, run: Run, other: Run) -> bool:
+def _is_unchanged_after(plain: PlainEnsemble, run: EnsembleRun, other: EnsembleRun) -> bool:
     plain.preprocess(run.sample)
     # A small sample is one batch, so the other one has its records in reverse.
     plain.preprocess(other.sample.take(range(len(other.sample.records))[::-1]))

@@ -27,7 +27,7 @@ from ensemblectl.saving.observing.results import have_same_results
 from ensemblectl.saving.observing.whole_data import check_whole_data, has_same_rows
 from ensemblectl.saving.reading.sample import Sample, can_hold_null, list_free_texts
 from ensemblectl.saving.running.equality import are_same_results, is_padded, is_same_output, is_same_value
-from ensemblectl.saving.running.plain import PlainEnsemble, Run
+from ensemblectl.saving.running.plain import EnsembleRun, PlainEnsemble
 from ensemblectl.saving.tensors.probes import MAX_PROBED_COLUMNS
 from ensemblectl.saving.tensors.variations import resize_lists
 from ensemblectl.util.messages import format_names
@@ -43,7 +43,7 @@ _DATE_WITH_NAME = re.compile(r"(\d\d?[- ][A-Za-z]{3,9}[- ]|[A-Za-z]{3,9} \d\d?,?
 
 
 def check_independence(
-    plain: PlainEnsemble, data: Any, runs: Sequence[Run], layout: Record, warnings: list[str]
+    plain: PlainEnsemble, data: Any, runs: Sequence[EnsembleRun], layout: Record, warnings: list[str]
 ) -> None:
     """Reject batched code whose result for a record would depend on the batches that a server forms.
 
@@ -71,7 +71,7 @@ def check_independence(
         _check_nulls(plain, sample, layout)
 
 
-def join_records(runs: Sequence[Run]) -> Sample:
+def join_records(runs: Sequence[EnsembleRun]) -> Sample:
     """Return the records of the first run if that has several, and otherwise those of all runs."""
     if len(runs[0].sample.records) > 1:
         return runs[0].sample
@@ -124,7 +124,7 @@ def _compare_rows(plain: PlainEnsemble, batch: Sample, rows: Sequence[int], memb
     return []
 
 
-def _list_dependent_steps(plain: PlainEnsemble, together: Run, row: int, *, runs_members: bool) -> list[str]:
+def _list_dependent_steps(plain: PlainEnsemble, together: EnsembleRun, row: int, *, runs_members: bool) -> list[str]:
     """Return the first step that gives a record another result when it is alone, or none."""
     definition = plain.definition
     record = together.sample.take([row])
@@ -152,7 +152,7 @@ def _list_dependent_steps(plain: PlainEnsemble, together: Run, row: int, *, runs
     return []
 
 
-def describe_odd_record(plain: PlainEnsemble, run: Run, layout: Record) -> str | None:
+def describe_odd_record(plain: PlainEnsemble, run: EnsembleRun, layout: Record) -> str | None:
     """Return the first synthetic record that makes a function mix the records of a batch, as a cause, or None.
 
     `run` is that of a batch of `data`.
@@ -160,7 +160,7 @@ def describe_odd_record(plain: PlainEnsemble, run: Run, layout: Record) -> str |
     return next(_list_causes(plain, run, layout), None)
 
 
-def _list_causes(plain: PlainEnsemble, run: Run, layout: Record) -> Iterator[str]:
+def _list_causes(plain: PlainEnsemble, run: EnsembleRun, layout: Record) -> Iterator[str]:
     texts = [column.name for column in list_free_texts(layout)]
     for name in texts:
         for date in _respell_date(run.sample.records[0][name]):
@@ -188,7 +188,7 @@ def _respell_date(text: object) -> Iterator[str]:
             yield date["separator"].join((first, second, date["year"])) + time
 
 
-def _try_date(plain: PlainEnsemble, run: Run, changes: dict[Any, Any]) -> list[str]:
+def _try_date(plain: PlainEnsemble, run: EnsembleRun, changes: dict[Any, Any]) -> list[str]:
     """Pair a date with each neighbour. One that fails in its format would hide one that swaps its day and month."""
     for row in _list_neighbours(run):
         functions = plain.prober.attempt(_list_mixing_functions, plain, run, changes, [row])
@@ -197,7 +197,7 @@ def _try_date(plain: PlainEnsemble, run: Run, changes: dict[Any, Any]) -> list[s
     return []
 
 
-def _try_columns(plain: PlainEnsemble, run: Run, changes: dict[Any, Any], oddity: str) -> Iterator[str]:
+def _try_columns(plain: PlainEnsemble, run: EnsembleRun, changes: dict[Any, Any], oddity: str) -> Iterator[str]:
     """Change all columns at once, and each alone unless that has run without a difference."""
     if not changes:
         return
@@ -214,11 +214,13 @@ def _try_columns(plain: PlainEnsemble, run: Run, changes: dict[Any, Any], oddity
             yield f"with {oddity} in {columns}, what function '{function}' returns depends on the other records"
 
 
-def _list_neighbours(run: Run) -> range:
+def _list_neighbours(run: EnsembleRun) -> range:
     return range(min(_NEIGHBOURS, len(run.sample.records)))
 
 
-def _list_mixing_functions(plain: PlainEnsemble, run: Run, changes: dict[Any, Any], rows: Sequence[int]) -> list[str]:
+def _list_mixing_functions(
+    plain: PlainEnsemble, run: EnsembleRun, changes: dict[Any, Any], rows: Sequence[int]
+) -> list[str]:
     """Put an odd record before and after some rows of a run, and return the functions whose results change."""
     odd = run.sample.change_first(changes)
     if plain.definition.predict is not None:  # its steps cannot run alone
@@ -233,14 +235,14 @@ def _list_mixing_functions(plain: PlainEnsemble, run: Run, changes: dict[Any, An
     return _list_differences(plain, behind, [len(rows)], together, [0])
 
 
-def _run_functions(plain: PlainEnsemble, run: Run, sample: Sample, rows: Sequence[int]) -> Run:
+def _run_functions(plain: PlainEnsemble, run: EnsembleRun, sample: Sample, rows: Sequence[int]) -> EnsembleRun:
     """Run the functions on a sample, whose records get the members' outputs for these rows of a run."""
     outputs = {name: flat.take_rows(rows) for name, flat in run.outputs.items()} if run.results else {}
-    return Run(sample, plain.preprocess(sample), outputs, plain.combine(sample, outputs))
+    return EnsembleRun(sample, plain.preprocess(sample), outputs, plain.combine(sample, outputs))
 
 
 def _list_differences(
-    plain: PlainEnsemble, run: Run, rows: Sequence[int], reference: Run, reference_rows: Sequence[int]
+    plain: PlainEnsemble, run: EnsembleRun, rows: Sequence[int], reference: EnsembleRun, reference_rows: Sequence[int]
 ) -> list[str]:
     """Return the functions that have returned something else for some rows of two runs."""
     names = []
@@ -256,7 +258,7 @@ def _list_differences(
     return names
 
 
-def compare_with_batches(runs: Sequence[Run], batches: Sequence[Run]) -> None:
+def compare_with_batches(runs: Sequence[EnsembleRun], batches: Sequence[EnsembleRun]) -> None:
     """Raise `DependenceError` if a record has had another result in one of these batches. No code runs."""
     by_position = {run.sample.positions[0]: run for run in runs}
     for batch in batches:

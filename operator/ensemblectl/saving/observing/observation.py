@@ -14,12 +14,12 @@ from ensemble_runtime.programs.functions.layout import Record
 from ensemblectl.saving.observing.cases import StoredCases
 from ensemblectl.saving.packing.captures import Captures
 from ensemblectl.saving.progress import Progress
-from ensemblectl.saving.reading.definition import Model
+from ensemblectl.saving.reading.definition import LiveModel
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.ledger import RunLedger
-from ensemblectl.saving.running.plain import PlainEnsemble, Run
+from ensemblectl.saving.running.plain import EnsembleRun, PlainEnsemble
 from ensemblectl.saving.tensors.rules import RuleSetup
-from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.saving.tensors.signature import SavedSignature
 
 
 @dataclass(frozen=True)
@@ -46,8 +46,8 @@ class Observation:
     """Everything from which a folder is written."""
 
     plain: PlainEnsemble
-    runs: Sequence[Run]
-    signature: Signature
+    runs: Sequence[EnsembleRun]
+    signature: SavedSignature
     clock: ClockUse
     warnings: Sequence[str]
     drift: float = 0.0
@@ -55,7 +55,7 @@ class Observation:
     rule: RuleSetup | None = None
     cases: StoredCases | None = None
     """The requests to store, unless they follow from the signature."""
-    originals: Sequence[Model] = ()
+    originals: Sequence[LiveModel] = ()
     """The models that `predict` may call."""
     calls: Mapping[str, str] = field(default_factory=dict)
     """See `SaveReport.calls`."""

@@ -14,7 +14,7 @@ from ensemblectl.saving.observing.clock import find_clock_use
 from ensemblectl.saving.observing.independence import check_independence, describe_odd_record, join_records
 from ensemblectl.saving.observing.observation import Observation, Workspace
 from ensemblectl.saving.observing.record_layout import complete_layout
-from ensemblectl.saving.running.plain import PlainEnsemble, Run
+from ensemblectl.saving.running.plain import EnsembleRun, PlainEnsemble
 from ensemblectl.saving.tensors.null_words import add_literal_values
 from ensemblectl.saving.tensors.padding import add_paddings
 from ensemblectl.saving.tensors.probes import run_probes
@@ -25,7 +25,7 @@ _MANY_RECORDS = 100_000
 
 
 def observe_program(
-    workspace: Workspace, plain: PlainEnsemble, runs: Sequence[Run], warnings: list[str]
+    workspace: Workspace, plain: PlainEnsemble, runs: Sequence[EnsembleRun], warnings: list[str]
 ) -> Observation:
     """Return what the runs and the probes show. The observation keeps `warnings`, to which this adds its own.
 
@@ -48,8 +48,8 @@ def observe_program(
 
 
 def _check_batches(
-    workspace: Workspace, plain: PlainEnsemble, runs: Sequence[Run], layout: Record, warnings: list[str]
-) -> list[Run]:
+    workspace: Workspace, plain: PlainEnsemble, runs: Sequence[EnsembleRun], layout: Record, warnings: list[str]
+) -> list[EnsembleRun]:
     """Check the program if a server passes it batches, and return further runs that its tensors must hold."""
     predict = plain.definition.predict
     is_batched = plain.definition.is_batched if predict is None else predict.is_batched
@@ -82,7 +82,7 @@ def _pass_single_records(plain: PlainEnsemble, cause: str, warnings: list[str]) 
     warnings.append(f"function 'predict' gets one record at a time, which is slower, because {cause}")
 
 
-def _list_rounds(runs: Sequence[Run]) -> list[Run]:
+def _list_rounds(runs: Sequence[EnsembleRun]) -> list[EnsembleRun]:
     rounds = []
     for run in runs:
         rounds += [run, *run.later_rounds]

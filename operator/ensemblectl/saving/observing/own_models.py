@@ -17,12 +17,12 @@ from ensemble_runtime.checks.tolerances import COMPILED_HALF, FP32, TF32, is_red
 from ensemble_runtime.programs.transforms.base import Array, Tensors, take_row
 from ensemble_runtime.programs.transforms.chain import count_rows
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.reading.definition import Kind, Model
+from ensemblectl.saving.reading.definition import Kind, LiveModel
 from ensemblectl.saving.reading.plain_results import is_json_result
 from ensemblectl.saving.running.equality import is_same_output
-from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
+from ensemblectl.saving.running.plain import EnsembleRun, Flat, PlainEnsemble
 from ensemblectl.saving.tensors.rules import RuleSetup
-from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.saving.tensors.signature import SavedSignature
 from ensemblectl.util.messages import format_names
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ _FAULTY_SHARE = 0.5
 
 
 def run_own_models(
-    plain: PlainEnsemble, runs: Sequence[Run], show_progress: Callable[[str], None], warnings: list[str]
+    plain: PlainEnsemble, runs: Sequence[EnsembleRun], show_progress: Callable[[str], None], warnings: list[str]
 ) -> OwnOutputs:
     """Run the user's torch code as it is on the arguments of these runs. Other members have run that way already.
 
@@ -63,7 +63,9 @@ def run_own_models(
     return own_outputs
 
 
-def _run_module(plain: PlainEnsemble, model: Model, runs: Sequence[Run], notes: list[str]) -> list[Flat] | None:
+def _run_module(
+    plain: PlainEnsemble, model: LiveModel, runs: Sequence[EnsembleRun], notes: list[str]
+) -> list[Flat] | None:
     from ensemblectl.saving.observing.live_modules import LiveModule  # it imports torch
 
     live = LiveModule(model.original)
@@ -79,7 +81,9 @@ def _run_module(plain: PlainEnsemble, model: Model, runs: Sequence[Run], notes: 
     return outputs
 
 
-def _run_callable(plain: PlainEnsemble, model: Model, runs: Sequence[Run], notes: list[str]) -> list[Flat] | None:
+def _run_callable(
+    plain: PlainEnsemble, model: LiveModel, runs: Sequence[EnsembleRun], notes: list[str]
+) -> list[Flat] | None:
     from ensemblectl.saving.reading.cpu_calls import call_as_written  # it imports torch
 
     assert model.mode is not None
@@ -100,11 +104,11 @@ def _run_callable(plain: PlainEnsemble, model: Model, runs: Sequence[Run], notes
     return outputs
 
 
-def _uses_autocast(model: Model) -> bool:
+def _uses_autocast(model: LiveModel) -> bool:
     return model.mode is not None and model.mode.autocast_precision is not None
 
 
-def _predict(plain: PlainEnsemble, model: Model, live: Callable[..., object], run: Run) -> Flat:
+def _predict(plain: PlainEnsemble, model: LiveModel, live: Callable[..., object], run: EnsembleRun) -> Flat:
     output = plain.predict(replace(model, model=live), run.arguments[model.function])
     # FP16 would overflow in the comparison.
     leaves = [values.astype(np.float32) if values.dtype == np.float16 else values for values in output.leaves]
@@ -126,7 +130,7 @@ def _list_changes(live: LiveModule) -> list[str]:
     return notes
 
 
-def _check_mode(plain: PlainEnsemble, model: Model, live: LiveModule, run: Run, in_eval_mode: Flat) -> None:
+def _check_mode(plain: PlainEnsemble, model: LiveModel, live: LiveModule, run: EnsembleRun, in_eval_mode: Flat) -> None:
     """Reject a module in eval mode whose output depends on layers that were switched back, as in MC dropout."""
     layers = live.list_training_layers()
     if live.is_training or not layers:
@@ -141,7 +145,7 @@ def _check_mode(plain: PlainEnsemble, model: Model, live: LiveModule, run: Run, 
         )
 
 
-def _check_copy(model: Model, live: LiveModule, copied: Sequence[Flat], own: Sequence[Flat]) -> None:
+def _check_copy(model: LiveModel, live: LiveModule, copied: Sequence[Flat], own: Sequence[Flat]) -> None:
     tolerance = COMPILED_HALF.relative if _uses_autocast(model) else live.tolerance
     if not _has_mismatch(own, copied, tolerance):
         return
@@ -191,9 +195,9 @@ def _measure_row_errors(expected: Sequence[Array], actual: Sequence[Array], tole
 
 def measure_drift(
     plain: PlainEnsemble,
-    signature: Signature,
+    signature: SavedSignature,
     rule: RuleSetup | None,
-    runs: Sequence[Run],
+    runs: Sequence[EnsembleRun],
     own_outputs: OwnOutputs,
     warnings: list[str],
 ) -> float:
@@ -227,7 +231,9 @@ def measure_drift(
     return largest
 
 
-def _compute_results(plain: PlainEnsemble, signature: Signature, rule: RuleSetup | None, run: Run) -> Sequence[Tensors]:
+def _compute_results(
+    plain: PlainEnsemble, signature: SavedSignature, rule: RuleSetup | None, run: EnsembleRun
+) -> Sequence[Tensors]:
     if rule is None or plain.definition.has_postprocess:
         return plain.combine(run.sample, run.outputs)
     combined = rule.compute_results(signature.members, run.outputs)

@@ -22,7 +22,7 @@ from ensemble_runtime.programs.functions.structures import to_array
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.reading.value_types import identify_null
 from ensemblectl.saving.running.equality import is_same_run
-from ensemblectl.saving.running.plain import PlainEnsemble, Run, is_table
+from ensemblectl.saving.running.plain import EnsembleRun, PlainEnsemble, is_table
 from ensemblectl.saving.tensors.probes import MAX_PROBED_COLUMNS
 from ensemblectl.util.messages import format_names
 
@@ -30,7 +30,7 @@ _PROBED_RUNS = 4
 
 
 def complete_layout(
-    plain: PlainEnsemble, sample: Sample, runs: Sequence[Run], layout: Record, warnings: list[str]
+    plain: PlainEnsemble, sample: Sample, runs: Sequence[EnsembleRun], layout: Record, warnings: list[str]
 ) -> Record:
     """Return the layout of `data` with the nulls, the keys and the categories that the code accepts."""
     layout = _choose_nulls(plain, sample, layout, warnings)
@@ -81,7 +81,7 @@ def _get_marker(column: Column) -> Null:
     return "NaT" if column.null == "NaT" else "NaN"
 
 
-def _passes_none(run: Run) -> bool:
+def _passes_none(run: EnsembleRun) -> bool:
     """Return whether a member gets an array with None, which it reads as NaN, but which no tensor holds."""
     for flat in run.arguments:
         for leaf in flat.leaves:
@@ -113,7 +113,7 @@ def _list_undecided(plain: PlainEnsemble, sample: Sample, columns: Sequence[Colu
 
 
 def _describe_keys(
-    plain: PlainEnsemble, sample: Sample, runs: Sequence[Run], layout: Record, warnings: list[str]
+    plain: PlainEnsemble, sample: Sample, runs: Sequence[EnsembleRun], layout: Record, warnings: list[str]
 ) -> Record:
     """Return the layout with all that a server needs to pass a record as it was sent."""
     if plain.definition.takes_frames:
@@ -137,7 +137,7 @@ def _describe_keys(
     return layout.model_copy(update=changes)
 
 
-def _find_missed_keys(plain: PlainEnsemble, runs: Sequence[Run]) -> set[str]:
+def _find_missed_keys(plain: PlainEnsemble, runs: Sequence[EnsembleRun]) -> set[str]:
     """Return the keys that any function has looked up in vain."""
     missed: set[str] = set()
     plain.record_class = _make_spy_class(missed)
@@ -160,7 +160,7 @@ def _make_spy_class(missed: set[str]) -> type[dict[Any, Any]]:
     return type("dict", (dict,), {name: watch(getattr(dict, name)) for name in names})
 
 
-def _extend_categories(plain: PlainEnsemble, run: Run, layout: Record) -> Record:
+def _extend_categories(plain: PlainEnsemble, run: EnsembleRun, layout: Record) -> Record:
     """Let each categorical column keep values that the sample's dtype lacks, unless the code relies on that dtype."""
     columns = []
     for column in layout.columns:
@@ -171,7 +171,7 @@ def _extend_categories(plain: PlainEnsemble, run: Run, layout: Record) -> Record
     return layout.model_copy(update={"columns": tuple(columns)})
 
 
-def _is_same_with_another_category(plain: PlainEnsemble, run: Run, column: Column) -> bool:
+def _is_same_with_another_category(plain: PlainEnsemble, run: EnsembleRun, column: Column) -> bool:
     frame = run.sample.frame.copy()
     other = "another category" if column.type.needs_text else -987654321
     frame[column.name] = frame[column.name].cat.set_categories([other, *list_categories(column)])

@@ -17,10 +17,10 @@ import numpy as np
 
 from ensemblectl.saving.errors import DependenceError, SaveError, describe_dependence
 from ensemblectl.saving.observing.results import have_same_results
-from ensemblectl.saving.reading.definition import Function, Model
+from ensemblectl.saving.reading.definition import Function, LiveModel
 from ensemblectl.saving.reading.sample import Sample, take_records, to_frame
 from ensemblectl.saving.running.equality import are_same_results, is_padded, is_same_output, is_same_value
-from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run, is_table
+from ensemblectl.saving.running.plain import EnsembleRun, Flat, PlainEnsemble, is_table
 from ensemblectl.saving.running.side_effects import PreventedEffect, prevent_sending
 
 _MAX_BYTES = 2**30
@@ -35,7 +35,7 @@ _INDEXED_RUNS = 8
 _UNCHECKED = "so only a sample shows that it does not depend on the index or on other rows"
 
 
-def check_whole_data(plain: PlainEnsemble, data: Any, runs: Sequence[Run], warnings: list[str]) -> None:
+def check_whole_data(plain: PlainEnsemble, data: Any, runs: Sequence[EnsembleRun], warnings: list[str]) -> None:
     """Raise `SaveError` if a step gives a sampled record another result within `data` than in these runs."""
     definition = plain.definition
     if not definition.is_batched:
@@ -67,7 +67,7 @@ def check_index_unneeded(plain: PlainEnsemble, data: Any, sample: Sample) -> Non
         raise _describe_index("the ensemble")
 
 
-def _check_program(plain: PlainEnsemble, data: Any, runs: Sequence[Run], warnings: list[str]) -> None:
+def _check_program(plain: PlainEnsemble, data: Any, runs: Sequence[EnsembleRun], warnings: list[str]) -> None:
     """Compare runs of single records with one call of the whole program."""
     if has_same_rows(_run_largest_batch(plain, data, runs, warnings), runs):
         return
@@ -76,7 +76,9 @@ def _check_program(plain: PlainEnsemble, data: Any, runs: Sequence[Run], warning
     raise describe_dependence(plain.definition.subject)
 
 
-def _run_largest_batch(plain: PlainEnsemble, data: Any, runs: Sequence[Run], warnings: list[str]) -> Run:
+def _run_largest_batch(
+    plain: PlainEnsemble, data: Any, runs: Sequence[EnsembleRun], warnings: list[str]
+) -> EnsembleRun:
     """Run the sampled rows among ever more of the others, and return the largest call within the limits."""
     frame = to_frame(data)
     sampled = [run.sample.positions[0] for run in runs]
@@ -112,7 +114,7 @@ def _run_largest_batch(plain: PlainEnsemble, data: Any, runs: Sequence[Run], war
     return largest
 
 
-def _reads_index(plain: PlainEnsemble, data: Any, runs: Sequence[Run]) -> bool:
+def _reads_index(plain: PlainEnsemble, data: Any, runs: Sequence[EnsembleRun]) -> bool:
     frame = to_frame(data)
     for run in runs[:_INDEXED_RUNS]:
         indexed = plain.prober.attempt(plain.run, replace(run.sample, frame=frame.iloc[list(run.sample.positions)]))
@@ -121,7 +123,7 @@ def _reads_index(plain: PlainEnsemble, data: Any, runs: Sequence[Run]) -> bool:
     return False
 
 
-def has_same_rows(batch: Run, runs: Sequence[Run]) -> bool:
+def has_same_rows(batch: EnsembleRun, runs: Sequence[EnsembleRun]) -> bool:
     """Return whether each row of `PlainEnsemble.run_batch` matches the run of its record alone."""
     if batch.results:
         return have_same_results(batch.results, [run.results[0] for run in runs])
@@ -131,7 +133,7 @@ def has_same_rows(batch: Run, runs: Sequence[Run]) -> bool:
     return True
 
 
-def _may_read_other_rows(model: Model, run: Run) -> bool:
+def _may_read_other_rows(model: LiveModel, run: EnsembleRun) -> bool:
     """Return whether a member may hold the user's code, and gets the keys and the index of a table."""
     takes_table = any(map(is_table, run.arguments[model.function].leaves))
     is_library_code = (model.is_network or model.is_booster) and model.preprocess is None
@@ -149,7 +151,7 @@ def _describe_index(subject: str) -> SaveError:
 class _WholeData:
     """Each check raises `SaveError` on a difference, and adds a warning if it cannot run."""
 
-    def __init__(self, plain: PlainEnsemble, frame: Any, runs: Sequence[Run], warnings: list[str]) -> None:
+    def __init__(self, plain: PlainEnsemble, frame: Any, runs: Sequence[EnsembleRun], warnings: list[str]) -> None:
         self._plain = plain
         self._runs = runs
         self._warnings = warnings
@@ -171,11 +173,11 @@ class _WholeData:
         count = min(len(self._frame), int(_MAX_BYTES / max(row_bytes, 1)))
         return np.union1d(np.arange(count), sampled)
 
-    def _locate(self, run: Run) -> list[int]:
+    def _locate(self, run: EnsembleRun) -> list[int]:
         """Return the rows of the whole call that hold a run's records."""
         return list(np.searchsorted(self._kept, run.sample.positions).tolist())
 
-    def _restore_index(self, run: Run) -> Sample:
+    def _restore_index(self, run: EnsembleRun) -> Sample:
         return replace(run.sample, frame=self._frame.iloc[list(run.sample.positions)])
 
     def _call_function(self, function: Function, sample: Sample) -> Flat:
@@ -202,7 +204,7 @@ class _WholeData:
             raise _describe_index(subject) if needs_index else describe_dependence(subject)
         return arguments
 
-    def _has_same_arguments(self, function: int, expected: Flat, run: Run) -> bool:
+    def _has_same_arguments(self, function: int, expected: Flat, run: EnsembleRun) -> bool:
         if not is_padded(expected, run.arguments[function]):
             return is_same_value(expected, run.arguments[function])
         if run is not self._runs[0]:  # the members are slow on rows that are padded to the longest of `data`
@@ -215,7 +217,7 @@ class _WholeData:
                 return False
         return True
 
-    def check_member(self, model: Model, arguments: Flat) -> None:
+    def check_member(self, model: LiveModel, arguments: Flat) -> None:
         """Check a member on the arguments for all rows."""
         subject = f"member '{model.name}'"
         try:
@@ -236,7 +238,7 @@ class _WholeData:
             needs_index = with_index is not None and not is_same_output(with_index, actual)
             raise _describe_index(subject) if needs_index else describe_dependence(subject)
 
-    def _predict_in_time(self, model: Model, arguments: Flat) -> Flat:
+    def _predict_in_time(self, model: LiveModel, arguments: Flat) -> Flat:
         """Return the output for all rows, unless calls with fewer show that it would take too long."""
         count = len(self._runs[0].sample.records)
         while count < arguments.rows:
@@ -271,7 +273,7 @@ class _WholeData:
             needs_index = indexed is not None and not are_same_results(indexed, run.results)
             raise _describe_index(subject) if needs_index else describe_dependence(subject)
 
-    def _spread_outputs(self, runs: Sequence[Run], rows: Sequence[int]) -> Mapping[str, Flat]:
+    def _spread_outputs(self, runs: Sequence[EnsembleRun], rows: Sequence[int]) -> Mapping[str, Flat]:
         """Return outputs for all rows. These rows have their own, and the others repeat them."""
         sources = np.arange(len(self._kept)) % len(rows)
         sources[list(rows)] = np.arange(len(rows))
@@ -282,5 +284,5 @@ class _WholeData:
         return outputs
 
 
-def _list_row_shapes(run: Run) -> list[tuple[int, ...]]:
+def _list_row_shapes(run: EnsembleRun) -> list[tuple[int, ...]]:
     return [values.shape[1:] for flat in run.outputs.values() for values in flat.leaves]

@@ -51,7 +51,7 @@ from ensemblectl.saving.packing.user_code import (
     select_installed,
     shorten_filename,
 )
-from ensemblectl.saving.reading.definition import Kind, Model
+from ensemblectl.saving.reading.definition import Kind, LiveModel
 
 LARGE_BYTES = 5 * 2**20
 _CACHED_FUNCTION: Any = type(cache(len))
@@ -233,7 +233,7 @@ def pickle_objects(
     values: Sequence[Value],
     *,
     captures: Captures | None = None,
-    members: Sequence[Model] = (),
+    members: Sequence[LiveModel] = (),
     modules: Collection[str] = (),
     needs_pandas: bool = False,
     keeps_models: bool = False,
@@ -363,7 +363,7 @@ def _list_bound_values(function: Any) -> dict[str, Any]:
     return {f"self.{name}": value for name, value in getattr(owner, "__dict__", {}).items()}
 
 
-def _list_replaced_objects(members: Sequence[Model]) -> list[tuple[str, Any]]:
+def _list_replaced_objects(members: Sequence[LiveModel]) -> list[tuple[str, Any]]:
     """Return each object that stands for a member, with that member's name."""
     replaced = []
     for model in members:

@@ -48,7 +48,7 @@ class Function:
 
 
 @dataclass(frozen=True)
-class Model:
+class LiveModel:
     """One member."""
 
     name: str
@@ -126,7 +126,7 @@ class Model:
 class Definition:
     """The ensemble as the user has defined it."""
 
-    models: Sequence[Model]
+    models: Sequence[LiveModel]
     functions: Sequence[Function]
     combine: Callable[..., Any] | None
     """The function that returns the results. With `has_postprocess`, it gets the rule's output."""
@@ -182,7 +182,7 @@ class Definition:
         """Whether the user has passed any function."""
         return self.combine is not None or any(function.function for function in self.functions)
 
-    def list_models(self, function: int) -> list[Model]:
+    def list_models(self, function: int) -> list[LiveModel]:
         """Return the members that receive the result of a function."""
         return [model for model in self.models if model.function == function]
 
@@ -198,7 +198,7 @@ def read_definition(members: Mapping[str, Any], combine: Any, record: Record, *,
     if combine is not None and not callable(combine):
         raise SaveError(f"combine: got a {type(combine).__name__}, expected a function; a built-in rule goes in `rule`")
     functions: list[Function] = []
-    models: list[Model] = []
+    models: list[LiveModel] = []
     for name, entry in members.items():
         original, preprocess = _split_entry(name, entry)
         original, method = _split_bound_method(name, original)
@@ -212,12 +212,12 @@ def read_definition(members: Mapping[str, Any], combine: Any, record: Record, *,
             known.append((preprocess, selection))
         member = make_unique(to_object_name(str(name), "member"), [model.member for model in models])
         index = known.index((preprocess, selection))
-        models.append(Model(name, member, kind, original, _prepare(name, original, kind), index, method=method))
+        models.append(LiveModel(name, member, kind, original, _prepare(name, original, kind), index, method=method))
     definition = _move_to_cpu(Definition(models, functions, combine, is_batched, omitted_keys=record.omitted))
     return definition if definition.has_user_code else replace(definition, is_batched=True)
 
 
-def read_models(models: Mapping[str, Any]) -> Sequence[Model]:
+def read_models(models: Mapping[str, Any]) -> Sequence[LiveModel]:
     """Like `read_definition`, for models whose arguments come from `predict`."""
     entries = {name: (model, forward_record) for name, model in models.items()}
     return read_definition(entries, None, Record(names=(), columns=(), leaves=()), is_batched=False).models
@@ -230,7 +230,7 @@ def _move_to_cpu(definition: Definition) -> Definition:
     from ensemblectl.saving.reading.cpu_calls import CallsInMode, CpuMode, has_gpu
     from ensemblectl.saving.reading.torch_modules import has_halves
 
-    def move_model(model: Model) -> Model:
+    def move_model(model: LiveModel) -> LiveModel:
         is_half_module = model.kind is Kind.TORCH and has_halves(model.original)
         if model.kind is Kind.TABULAR or not (has_gpu() or is_half_module):
             return model

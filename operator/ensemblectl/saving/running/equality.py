@@ -18,10 +18,10 @@ from ensemble_runtime.programs.functions.layout import Form
 from ensemble_runtime.programs.functions.structures import find_form, to_array
 from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.reading.plain_results import Result, is_json_result
-from ensemblectl.saving.running.plain import Flat, Run
+from ensemblectl.saving.running.plain import EnsembleRun, Flat
 
 
-def is_same_run(run: Run, other: Run) -> bool:
+def is_same_run(run: EnsembleRun, other: EnsembleRun) -> bool:
     """Return whether the functions and the members have returned the same in two runs."""
     return (
         all(map(is_same_value, run.arguments, other.arguments))

@@ -20,7 +20,7 @@ from ensemble_runtime.programs.functions.structures import find_form, flatten_ar
 from ensemble_runtime.programs.functions.tensors.calls import call_model
 from ensemble_runtime.programs.functions.tensors.values import has_names
 from ensemblectl.saving.errors import LastFunctionError, SaveError, TupleResultError, UnsendableError
-from ensemblectl.saving.reading.definition import Definition, Function, Kind, Model
+from ensemblectl.saving.reading.definition import Definition, Function, Kind, LiveModel
 from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.prober import Prober
@@ -71,7 +71,7 @@ def _take_leaf_rows(leaf: Any, rows: list[int]) -> Any:
 
 
 @dataclass(frozen=True)
-class Run:
+class EnsembleRun:
     """One call of the whole ensemble."""
 
     sample: Sample
@@ -81,7 +81,7 @@ class Run:
     """By the user's name of each member."""
     results: Sequence[Result]
     """For each record. It is empty without a combine function."""
-    later_rounds: Sequence[Run] = ()
+    later_rounds: Sequence[EnsembleRun] = ()
     """With `predict`: further calls of the members for the same records, without results."""
 
     @property
@@ -148,7 +148,7 @@ def _running(subject: str, error_class: type[SaveError] = SaveError) -> Iterator
 
 Watch = Callable[[str], AbstractContextManager[None]]
 """Surrounds a call of the user's code, given its subject in messages."""
-CallMember = Callable[[Model, Flat], Flat]
+CallMember = Callable[[LiveModel, Flat], Flat]
 """Returns a member's output for its arguments."""
 
 
@@ -184,11 +184,11 @@ class PlainEnsemble:
         self._has_only_rows = True
         """Whether all arguments have had a batch axis for the records of `data`."""
 
-    def run(self, sample: Sample) -> Run:
+    def run(self, sample: Sample) -> EnsembleRun:
         """Run the whole ensemble. Unless the functions are batched, the sample has one record."""
         return self._run_steps(sample, self.predict)
 
-    def run_timed(self, sample: Sample, call_member: CallMember) -> Run:
+    def run_timed(self, sample: Sample, call_member: CallMember) -> EnsembleRun:
         """Run records of `data`, whose duration sets the time limit of the probes."""
         started = time.monotonic()
         run = self._run_steps(sample, call_member)
@@ -196,16 +196,16 @@ class PlainEnsemble:
         self._has_only_rows &= run.has_rows or run.is_empty
         return run
 
-    def _run_steps(self, sample: Sample, call_member: CallMember) -> Run:
+    def _run_steps(self, sample: Sample, call_member: CallMember) -> EnsembleRun:
         arguments = self.preprocess(sample)
         outputs = {model.name: call_member(model, arguments[model.function]) for model in self.definition.models}
         if self.definition.combine is None and not self.definition.is_batched:
             for model in self.definition.models:
                 _check_single_row(model, arguments[model.function], outputs[model.name])
         self._check_output_rows(outputs, len(sample.records))
-        return Run(sample, arguments, outputs, self.combine(sample, outputs))
+        return EnsembleRun(sample, arguments, outputs, self.combine(sample, outputs))
 
-    def run_batch(self, sample: Sample, rows: Sequence[int]) -> Run:
+    def run_batch(self, sample: Sample, rows: Sequence[int]) -> EnsembleRun:
         """Run several records at once, even if a server passes single ones.
 
         Only these rows keep their results, or their outputs if no function follows the members.
@@ -213,10 +213,10 @@ class PlainEnsemble:
         arguments = self.preprocess(sample)
         outputs = {model.name: self.predict(model, arguments[model.function]) for model in self.definition.models}
         if self.definition.combine is not None:
-            return Run(sample, arguments, outputs, self.combine(sample, outputs, rows))
+            return EnsembleRun(sample, arguments, outputs, self.combine(sample, outputs, rows))
         if not all(flat.has_count(len(sample.frame)) for flat in outputs.values()):
             raise SaveError("a member does not return one row for each record")
-        return Run(sample, arguments, {name: flat.take_rows(rows) for name, flat in outputs.items()}, ())
+        return EnsembleRun(sample, arguments, {name: flat.take_rows(rows) for name, flat in outputs.items()}, ())
 
     @contextmanager
     def watching(self, watch: Watch) -> Iterator[None]:
@@ -232,7 +232,7 @@ class PlainEnsemble:
         if self.is_sealed:
             raise SaveError("the functions have side effects, so they do not run again")
 
-    def try_change(self, sample: Sample, changes: Mapping[Any, Any]) -> Run | None:
+    def try_change(self, sample: Sample, changes: Mapping[Any, Any]) -> EnsembleRun | None:
         """Run the first record with some other values, and return None if the code does not accept them."""
         run = self.prober.attempt(lambda: self.run(sample.change_first(changes)))
         has_lost_batch_axis = run is not None and self._has_only_rows and not run.has_rows
@@ -267,7 +267,7 @@ class PlainEnsemble:
             )
         return flat
 
-    def predict(self, model: Model, arguments: Flat) -> Flat:
+    def predict(self, model: LiveModel, arguments: Flat) -> Flat:
         """Return one member's output."""
         with _running(f"member '{model.name}'"):
             if model.name in self.calls:
@@ -278,13 +278,13 @@ class PlainEnsemble:
             raise SaveError(f"member '{model.name}' returns no array or tensor")
         return output
 
-    def _call_model(self, model: Model, arguments: Flat) -> Flat:
+    def _call_model(self, model: LiveModel, arguments: Flat) -> Flat:
         call = self.calls[model.name]
         return Flat(
             *call_model(model.model, call, _prepare_arguments(model, arguments), keeps_objects=self.has_free_outputs)
         )
 
-    def _make_first_call(self, model: Model, arguments: Flat) -> Flat:
+    def _make_first_call(self, model: LiveModel, arguments: Flat) -> Flat:
         """Choose a member's calling convention, and change that only if the member fails with it."""
         call = model.choose_call(_prepare_arguments(model, arguments))
         float_dtype = call.float_dtype if model.preprocess is None else None  # the arguments are then opaque
@@ -370,7 +370,7 @@ class PlainEnsemble:
                 )
 
 
-def _prepare_arguments(model: Model, arguments: Flat) -> Any:
+def _prepare_arguments(model: LiveModel, arguments: Flat) -> Any:
     value = arguments.copy_value()
     return value if model.preprocess is None else model.preprocess(value)
 
@@ -384,7 +384,7 @@ def _flatten(function: Function, value: Any) -> Flat:
     return Flat(structure, [copy_leaf(leaf) for leaf in leaves])  # the function may reuse a buffer
 
 
-def _check_single_row(model: Model, arguments: Flat, output: Flat) -> None:
+def _check_single_row(model: LiveModel, arguments: Flat, output: Flat) -> None:
     """Reject several rows for a rule. The first axis of the arguments may also be that of channels or nodes."""
     has_same_rows = output.has_rows and output.rows == arguments.rows
     if arguments.rows > 1 and has_same_rows:

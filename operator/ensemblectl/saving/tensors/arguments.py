@@ -32,7 +32,7 @@ from ensemblectl.saving.reading.columns import (
     merge_shapes,
     to_typed_column,
 )
-from ensemblectl.saving.reading.definition import Definition, Kind, Model, make_unique
+from ensemblectl.saving.reading.definition import Definition, Kind, LiveModel, make_unique
 from ensemblectl.saving.running.plain import Flat, is_table
 from ensemblectl.saving.tensors.matrices import describe_matrix
 from ensemblectl.saving.tensors.row_sizes import VariableAxes
@@ -102,7 +102,7 @@ def _can_widen_integers(arrays: Sequence[Array], definition: Definition, functio
     return all(values.dtype == np.int64 and abs(values).max() < _EXACT_INTEGERS for values in arrays)
 
 
-def _reads_floats(model: Model) -> bool:
+def _reads_floats(model: LiveModel) -> bool:
     """CatBoost, and the steps within other estimators, may treat integers as categories."""
     library = type(model.original).__module__.partition(".")[0]
     if model.kind is not Kind.TABULAR or library != "sklearn":
@@ -143,7 +143,7 @@ def _describe_columns(place: str, frames: Sequence[Any]) -> list[Column]:
     return columns
 
 
-def _find_free_texts(columns: Sequence[Column], models: Sequence[Model]) -> set[str | int]:
+def _find_free_texts(columns: Sequence[Column], models: Sequence[LiveModel]) -> set[str | int]:
     """Return the columns of strings that some member may read as more than a category."""
     texts = {column.name for column in columns if column.type is ColumnType.TEXT and column.dtype != "category"}
     if not texts or not all(model.is_bare_estimator for model in models):

@@ -24,8 +24,8 @@ from ensemble_runtime.programs.functions.tensors.values import encode_leaves
 from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.columns import find_datatype, merge_shapes
-from ensemblectl.saving.reading.definition import Definition, Kind, Model
-from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
+from ensemblectl.saving.reading.definition import Definition, Kind, LiveModel
+from ensemblectl.saving.running.plain import EnsembleRun, Flat, PlainEnsemble
 from ensemblectl.saving.tensors.arguments import declare_arguments, describe_arguments, measure_length, stretch_rows
 from ensemblectl.saving.tensors.members import Batching, predict_tensors, probe_batching
 from ensemblectl.saving.tensors.outputs import ObservedOutputs
@@ -42,7 +42,7 @@ _MAX_OUTPUT_TENSORS = 48
 class Arrangement:
     """The runs as rows of the pipeline."""
 
-    runs: Sequence[Run]
+    runs: Sequence[EnsembleRun]
     """With the serialized values in place of the user's."""
     arguments: Sequence[Value]
     """The layout of each function's result."""
@@ -56,7 +56,7 @@ class Arrangement:
         """Whether some output may have lengths that no run shows."""
         return any(each.serializes_output or each.has_any_count for each in self.batchings.values())
 
-    def describe_member(self, model: Model, growth: float | None) -> ObservedOutputs:
+    def describe_member(self, model: LiveModel, growth: float | None) -> ObservedOutputs:
         """Return a member's outputs for `rows`."""
         batching = self.batchings[model.name]
         is_wrapped = self.packs_rows or not batching.has_batch_axis
@@ -78,7 +78,7 @@ class _Arguments:
     rows: Sequence[Tensors]
 
 
-def arrange_runs(plain: PlainEnsemble, runs: Sequence[Run], sample_runs: int) -> Arrangement:
+def arrange_runs(plain: PlainEnsemble, runs: Sequence[EnsembleRun], sample_runs: int) -> Arrangement:
     """Choose between tensors and serialization for each value. The runs after `sample_runs` are probes.
 
     Raises:
@@ -92,7 +92,7 @@ def arrange_runs(plain: PlainEnsemble, runs: Sequence[Run], sample_runs: int) ->
     return _arrange_runs(plain, runs, sample_runs)
 
 
-def _arrange_runs(plain: PlainEnsemble, runs: Sequence[Run], sample_runs: int) -> Arrangement:
+def _arrange_runs(plain: PlainEnsemble, runs: Sequence[EnsembleRun], sample_runs: int) -> Arrangement:
     definition = plain.definition
     functions = []
     batchings: dict[str, Batching] = {}
@@ -117,7 +117,7 @@ def _arrange_runs(plain: PlainEnsemble, runs: Sequence[Run], sample_runs: int) -
 
 
 def _arrange_function(
-    plain: PlainEnsemble, function: int, runs: Sequence[Run], sample_runs: int
+    plain: PlainEnsemble, function: int, runs: Sequence[EnsembleRun], sample_runs: int
 ) -> tuple[_Arguments, dict[str, Batching]]:
     definition = plain.definition
     models = definition.list_models(function)
@@ -166,7 +166,9 @@ def _encode_arguments(definition: Definition, function: int, values: Sequence[Fl
         raise SaveError(f"the result of the preprocessing cannot travel to a member: {error}") from error
 
 
-def _probe_member(plain: PlainEnsemble, model: Model, arguments: _Arguments, runs: Sequence[Run]) -> Batching:
+def _probe_member(
+    plain: PlainEnsemble, model: LiveModel, arguments: _Arguments, runs: Sequence[EnsembleRun]
+) -> Batching:
     batching = probe_batching(plain, model, arguments.layout, arguments.rows)
     if not plain.has_free_outputs:
         return batching
@@ -187,7 +189,7 @@ def _can_gain_from_tensors(
     return not (are_rowwise and _has_related_lengths(plain, function, arguments.layout, arguments.rows))
 
 
-def _describe_unbatched(definition: Definition, model: Model, runs: Sequence[Run]) -> Batching:
+def _describe_unbatched(definition: Definition, model: LiveModel, runs: Sequence[EnsembleRun]) -> Batching:
     if not definition.has_rule:
         return replace(_UNBATCHED, serializes_output=True)
     row_counts = {values.shape[:1] for run in runs for values in run.outputs[model.name].leaves}
@@ -208,7 +210,7 @@ def _serialize_all(subject: str, values: Sequence[Flat]) -> list[Flat]:
     return serialized
 
 
-def _needs_packing(definition: Definition, batchings: Mapping[str, Batching], runs: Sequence[Run]) -> bool:
+def _needs_packing(definition: Definition, batchings: Mapping[str, Batching], runs: Sequence[EnsembleRun]) -> bool:
     """Return whether some model must see all rows of an item together, and no other rows."""
     irregular = [name for name, batching in batchings.items() if not batching.is_rowwise]
     if irregular and definition.is_batched and definition.combine is not None:
@@ -242,7 +244,9 @@ def _has_related_lengths(plain: PlainEnsemble, function: int, layout: Value, row
     return any(plain.prober.attempt(predict_tensors, plain, model, layout, stretched) is None for model in models)
 
 
-def _has_irregular_output(plain: PlainEnsemble, model: Model, batching: Batching, runs: Sequence[Run]) -> bool:
+def _has_irregular_output(
+    plain: PlainEnsemble, model: LiveModel, batching: Batching, runs: Sequence[EnsembleRun]
+) -> bool:
     """Return whether the structure or the sizes of a member's output may depend on the values of a record."""
     outputs = [run.outputs[model.name] for run in runs]
     if model.is_bare_estimator:
@@ -266,7 +270,7 @@ def _has_irregular_output(plain: PlainEnsemble, model: Model, batching: Batching
     return bool(watch.has_read_values)
 
 
-def _is_scripted(model: Model) -> bool:
+def _is_scripted(model: LiveModel) -> bool:
     """Return whether a part of a member is TorchScript, whose operations Python cannot observe."""
     if model.kind is not Kind.TORCH:
         return False
@@ -300,7 +304,7 @@ def _has_only_arrays(structure: Structure) -> bool:
     return structure.value is None and all(map(_has_only_arrays, structure.children))
 
 
-def _has_varying_sizes(model: Model, runs: Sequence[Run]) -> bool:
+def _has_varying_sizes(model: LiveModel, runs: Sequence[EnsembleRun]) -> bool:
     """Return whether arguments of equal shapes have given outputs of different shapes."""
     known: dict[object, object] = {}
     for run in runs:
@@ -311,7 +315,7 @@ def _has_varying_sizes(model: Model, runs: Sequence[Run]) -> bool:
     return False
 
 
-def _pad_empty_run(plain: PlainEnsemble, run: Run) -> Run:
+def _pad_empty_run(plain: PlainEnsemble, run: EnsembleRun) -> EnsembleRun:
     """Return a run as a server computes it: a network without rows gets one of zeros, whose output is discarded.
 
     The run itself is returned if it has no such member, or if the padding would not reproduce it.
@@ -321,7 +325,7 @@ def _pad_empty_run(plain: PlainEnsemble, run: Run) -> Run:
     if not models or not can_be_padded or plain.definition.combine is None:
         return run
 
-    def pad() -> Run:
+    def pad() -> EnsembleRun:
         arguments = [_add_zero_row(flat) if flat.is_empty else flat for flat in run.arguments]
         outputs = {model.name: plain.predict(model, arguments[model.function]) for model in models}
         return replace(run, arguments=arguments, outputs={**run.outputs, **outputs})

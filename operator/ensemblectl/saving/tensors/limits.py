@@ -11,11 +11,11 @@ from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.data.tables.frames import find_time_zone
 from ensemble_runtime.programs.functions.layout import EnsembleLayout
 from ensemblectl.saving.tensors.matrices import describe_entry_limits
-from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.saving.tensors.signature import SavedSignature
 from ensemblectl.util.messages import format_names
 
 
-def list_limits(signature: Signature, *, has_originals: bool) -> list[str]:
+def list_limits(signature: SavedSignature, *, has_originals: bool) -> list[str]:
     """Describe the limits that a later record may exceed."""
     warnings = _describe_serialized_limits(signature.layout, "inputs", signature.inputs)
     warnings += _describe_serialized_limits(signature.layout, "outputs", signature.outputs)
@@ -32,7 +32,7 @@ def list_limits(signature: Signature, *, has_originals: bool) -> list[str]:
     return warnings
 
 
-def describe_columns(signature: Signature) -> list[str]:
+def describe_columns(signature: SavedSignature) -> list[str]:
     """Describe the values that a later record may lose."""
     warnings = []
     columns = signature.layout.record.columns

@@ -15,7 +15,7 @@ from ensemble_runtime.models.backends.trees.booster_steps import MAX_DENSE_FEATU
 from ensemble_runtime.programs.functions.layout import SPARSE_SUFFIXES, EnsembleLayout, Form, Leaf, Matrix
 from ensemble_runtime.programs.functions.structures import find_form, to_array
 from ensemblectl.saving.formats.tabular import has_dense_trees, list_features
-from ensemblectl.saving.reading.definition import Definition, Kind, Model
+from ensemblectl.saving.reading.definition import Definition, Kind, LiveModel
 
 _DENSE_CAPACITIES = (64, 256, 1024, 2048, MAX_DENSE_FEATURES)
 _DENSE_GROWTH = 1.25
@@ -43,7 +43,7 @@ def describe_matrix(definition: Definition, function: int, tensor: str, values: 
 
 
 def _describe_sparse(
-    form: Form, tensor: str, values: Sequence[Any], models: Sequence[Model], earlier_widths: Mapping[str, int]
+    form: Form, tensor: str, values: Sequence[Any], models: Sequence[LiveModel], earlier_widths: Mapping[str, int]
 ) -> Leaf:
     width = values[0].shape[1]
     capacity = _choose_dense_capacity(width, form, earlier_widths.get(tensor, 0))
@@ -58,7 +58,7 @@ def _describe_sparse(
 
 
 def _describe_dense(
-    form: Form, tensor: str, values: Sequence[Any], models: Sequence[Model], earlier_widths: Mapping[str, int]
+    form: Form, tensor: str, values: Sequence[Any], models: Sequence[LiveModel], earlier_widths: Mapping[str, int]
 ) -> Leaf | None:
     width = np.shape(values[0])[1]
     names = tuple(values[0].columns) if form is Form.FRAME else ()
@@ -92,7 +92,7 @@ def _has_indicators(rows: Any) -> bool:
     return len(rows) >= _MIN_ROWS and bool(is_extreme.all(axis=0).sum() >= 2)
 
 
-def _reads_plain_numbers(model: Model, width: int, names: Sequence[str | int]) -> bool:
+def _reads_plain_numbers(model: LiveModel, width: int, names: Sequence[str | int]) -> bool:
     """Return whether a model can take the columns by position, and as floats."""
     features = list_features(model.model)
     if len(features) != width or any(feature.use is not FeatureUse.NUMBER for feature in features):

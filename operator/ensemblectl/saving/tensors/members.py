@@ -13,7 +13,7 @@ from ensemble_runtime.programs.functions.structures import flatten_arguments
 from ensemble_runtime.programs.functions.tensors.values import decode_value
 from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemble_runtime.programs.transforms.chain import count_rows
-from ensemblectl.saving.reading.definition import Kind, Model
+from ensemblectl.saving.reading.definition import Kind, LiveModel
 from ensemblectl.saving.running.equality import is_same_output
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble
 from ensemblectl.saving.running.prober import Prober
@@ -37,12 +37,12 @@ class Batching:
     """Whether the first axis of its outputs may have any length, whatever the sample shows."""
 
 
-def predict_tensors(plain: PlainEnsemble, model: Model, layout: Value, tensors: Tensors) -> Flat:
+def predict_tensors(plain: PlainEnsemble, model: LiveModel, layout: Value, tensors: Tensors) -> Flat:
     """Return a member's plain output for arguments that are given as tensors."""
     return plain.predict(model, Flat(*flatten_arguments(decode_value(layout, tensors))))
 
 
-def probe_batching(plain: PlainEnsemble, model: Model, layout: Value, rows: Sequence[Tensors]) -> Batching:
+def probe_batching(plain: PlainEnsemble, model: LiveModel, layout: Value, rows: Sequence[Tensors]) -> Batching:
     """Run some rows alone and together. `rows` has the tensors of each run."""
     if model.is_bare_estimator:
         return Batching(has_batch_axis=True, is_rowwise=True)
@@ -70,7 +70,7 @@ def probe_batching(plain: PlainEnsemble, model: Model, layout: Value, rows: Sequ
     return Batching(has_batch_axis=True, is_rowwise=is_unchanged is None or is_unchanged)
 
 
-def _may_branch_on_values(plain: PlainEnsemble, model: Model, layout: Value, row: Tensors) -> bool:
+def _may_branch_on_values(plain: PlainEnsemble, model: LiveModel, layout: Value, row: Tensors) -> bool:
     """Return whether other records' rows could change a network's branch, although no probe takes another one."""
     if model.kind is not Kind.TORCH or plain.definition.is_batched:  # a batched function shares its batch on purpose
         return False

@@ -15,10 +15,10 @@ from ensemblectl.importing.authoring.columns import list_literal_values
 from ensemblectl.saving.formats.tabular import list_features
 from ensemblectl.saving.reading.definition import Kind
 from ensemblectl.saving.reading.sample import to_frame
-from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.saving.tensors.signature import SavedSignature
 
 
-def add_literal_values(signature: Signature, data: Any) -> Signature:
+def add_literal_values(signature: SavedSignature, data: Any) -> SavedSignature:
     """Return the signature with the `literalValues` of a request's inputs."""
     columns = [column for column in signature.layout.record.columns if column.type is ColumnType.TEXT]
     if not columns:
@@ -37,7 +37,7 @@ def add_literal_values(signature: Signature, data: Any) -> Signature:
     return replace(signature, record=record)
 
 
-def _collect_features(signature: Signature) -> dict[str, list[Feature]]:
+def _collect_features(signature: SavedSignature) -> dict[str, list[Feature]]:
     """Return, by column of the record, what the models that receive it unchanged record about it."""
     by_column: dict[str, list[Feature]] = {str(name): [] for name in signature.layout.record.names}
     for member in signature.members:

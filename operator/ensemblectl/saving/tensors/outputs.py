@@ -21,7 +21,7 @@ from ensemble_runtime.programs.functions.tensors.values import DEFAULT_RESULT
 from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.columns import find_datatype, merge_shapes
-from ensemblectl.saving.reading.definition import Kind, Model, make_unique
+from ensemblectl.saving.reading.definition import Kind, LiveModel, make_unique
 from ensemblectl.saving.reading.plain_results import Result, is_json_result
 from ensemblectl.saving.reading.sample import TENSOR_NAME, UNLIMITED
 from ensemblectl.saving.running.plain import Flat
@@ -38,7 +38,7 @@ _MAX_OUTPUTS = 64
 class ObservedOutputs:
     """The outputs of one member in all runs."""
 
-    model: Model
+    model: LiveModel
     outputs: Sequence[Flat]
     is_wrapped: bool
     """See `MemberLayout.wraps_output`."""

@@ -16,10 +16,10 @@ from ensemble_runtime.programs.functions.pickled.member import predict_rows
 from ensemble_runtime.programs.functions.tensors.padding import can_pad, is_mask, pad_tokens, round_length, trim_tokens
 from ensemble_runtime.programs.transforms.base import Tensors
 from ensemblectl.saving.running.plain import PlainEnsemble
-from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.saving.tensors.signature import SavedSignature
 
 
-def add_paddings(plain: PlainEnsemble, signature: Signature) -> Signature:
+def add_paddings(plain: PlainEnsemble, signature: SavedSignature) -> SavedSignature:
     """Return the signature with the padding of each function whose members all ignore it."""
     if plain.definition.is_batched:  # such a function pads its own batch
         return signature
@@ -31,7 +31,7 @@ def add_paddings(plain: PlainEnsemble, signature: Signature) -> Signature:
     return replace(signature, layout=signature.layout.model_copy(update={"functions": tuple(functions)}))
 
 
-def describe_paddings(plain: PlainEnsemble, signature: Signature) -> dict[str, str]:
+def describe_paddings(plain: PlainEnsemble, signature: SavedSignature) -> dict[str, str]:
     """Return a line of the report for each member that gets tokens and a mask."""
     if plain.definition.is_batched:
         return {}
@@ -45,7 +45,7 @@ def describe_paddings(plain: PlainEnsemble, signature: Signature) -> dict[str, s
     return descriptions
 
 
-def list_padded_rows(signature: Signature, function: int, row: Tensors) -> list[Tensors]:
+def list_padded_rows(signature: SavedSignature, function: int, row: Tensors) -> list[Tensors]:
     """Return a row with its padding, if the server pads. An export may have dropped a mask that had only ones."""
     padding = signature.layout.functions[function].padding
     if padding is None or not can_pad(padding, row):
@@ -54,12 +54,12 @@ def list_padded_rows(signature: Signature, function: int, row: Tensors) -> list[
     return [pad_tokens(padding, row, round_length(row[padding.mask].shape[1] + 1, limit))]
 
 
-def _list_variable_inputs(function: FunctionLayout, signature: Signature) -> list[TensorSpec]:
+def _list_variable_inputs(function: FunctionLayout, signature: SavedSignature) -> list[TensorSpec]:
     own_inputs = [spec for spec in signature.inputs if spec.name in function.arguments.tensors]
     return [spec for spec in own_inputs if not spec.fixed]
 
 
-def _find_limit(padding: TokenPadding, signature: Signature) -> int:
+def _find_limit(padding: TokenPadding, signature: SavedSignature) -> int:
     return min(spec.max_length for spec in signature.inputs if spec.name in padding.fills)
 
 
@@ -82,7 +82,7 @@ def _find_mask(
 class _PaddingProbe:
     """Pads some rows of one function, and compares the outputs of the members that get them."""
 
-    def __init__(self, plain: PlainEnsemble, signature: Signature, function: int) -> None:
+    def __init__(self, plain: PlainEnsemble, signature: SavedSignature, function: int) -> None:
         self._signature = signature
         self._function = signature.layout.functions[function]
         self._has_rule = plain.definition.has_rule

@@ -27,7 +27,7 @@ from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample, list_free_texts
 from ensemblectl.saving.reading.value_types import identify_null
-from ensemblectl.saving.running.plain import PlainEnsemble, Run, is_table
+from ensemblectl.saving.running.plain import EnsembleRun, PlainEnsemble, is_table
 from ensemblectl.saving.tensors.variations import add_fractions, resize_lists, vary_results
 
 MAX_PROBED_COLUMNS = 32
@@ -46,11 +46,11 @@ _LARGE_SIDE = 1024
 class Probes:
     """The probes that plain Python has accepted."""
 
-    missing: Sequence[Run]
+    missing: Sequence[EnsembleRun]
     """Records with nulls, empty texts, infinities and fractions. They are verified like those of the sample."""
-    resized: Sequence[Run]
+    resized: Sequence[EnsembleRun]
     """Records of other sizes. They only show which axes vary."""
-    longest_text: Run | None
+    longest_text: EnsembleRun | None
     """If the functions truncate texts: the one of `resized` whose text is longer than they keep."""
     results: Sequence[Result] = ()
     """Those of the combine function alone, for far larger and smaller numbers."""
@@ -85,7 +85,7 @@ def run_probes(plain: PlainEnsemble, sample: Sample, layout: Record, folder: Pat
     changes = _resize_record(plain, layout, sample.records[0], folder)
     original = _list_shapes(first, layout)
 
-    def run_resized(changes: Sequence[dict[Any, Any]]) -> list[Run]:
+    def run_resized(changes: Sequence[dict[Any, Any]]) -> list[EnsembleRun]:
         return [run for run in _run_all(plain, sample, changes) if _list_shapes(run, layout) != original]
 
     resized = run_resized(changes)
@@ -110,14 +110,14 @@ def _resize_record(plain: PlainEnsemble, layout: Record, record: dict[Any, Any],
     return changes
 
 
-def _list_shapes(run: Run, layout: Record) -> list[tuple[int, ...]]:
+def _list_shapes(run: EnsembleRun, layout: Record) -> list[tuple[int, ...]]:
     tensors = [run.sample.records[0][leaf.tensor] for leaf in layout.leaves if leaf.dtype]
     leaves = [leaf for flat in (*run.arguments, *run.outputs.values()) for leaf in flat.leaves]
     results = [values for result in run.results for values in result.values()]
     return [np.shape(values) for values in (*tensors, *leaves, *results)]
 
 
-def _probe_nulls(plain: PlainEnsemble, sample: Sample, columns: Sequence[Column]) -> list[Run]:
+def _probe_nulls(plain: PlainEnsemble, sample: Sample, columns: Sequence[Column]) -> list[EnsembleRun]:
     nulls = {column.name: get_null(column) for column in columns}
     runs = _run_all(plain, sample, [nulls] if nulls else [])
     if runs or len(nulls) == 1:
@@ -127,7 +127,7 @@ def _probe_nulls(plain: PlainEnsemble, sample: Sample, columns: Sequence[Column]
 
 def _probe_fractions(
     plain: PlainEnsemble, sample: Sample, layout: Record, columns: Sequence[Column], has_dtypes: bool
-) -> list[Run]:
+) -> list[EnsembleRun]:
     """A price may be 10 in all these records, and 10.5 in the next."""
     if has_dtypes:  # pandas infers int64, whereas the user has chosen any other dtype
         columns = [column for column in columns if column.dtype == "int64"]
@@ -151,7 +151,7 @@ def _drop_identifiers(plain: PlainEnsemble, sample: Sample, columns: Sequence[Co
     return [column for column in columns if column.name not in identifiers]
 
 
-def _is_returned(column: Column, runs: Sequence[Run]) -> bool:
+def _is_returned(column: Column, runs: Sequence[EnsembleRun]) -> bool:
     values = [str(run.sample.records[0][column.name]) for run in runs]
     for name, first in runs[0].results[0].items():
         is_same_kind = (first.dtype.kind == "O") == (column.type is ColumnType.TEXT)
@@ -166,7 +166,7 @@ def _probe_number(
     columns: Sequence[Column],
     column_type: ColumnType,
     change: Callable[[Any], float],
-) -> list[Run]:
+) -> list[EnsembleRun]:
     """Change the number in all columns of a type, or else in each."""
     first = sample.records[0]
     values = {}
@@ -179,12 +179,12 @@ def _probe_number(
     return list(filter(_has_finite_results, runs))
 
 
-def _has_finite_results(run: Run) -> bool:
+def _has_finite_results(run: EnsembleRun) -> bool:
     results = [values for result in run.results for values in result.values()]
     return all(np.isfinite(values).all() for values in results if values.dtype.kind == "f")
 
 
-def _run_all(plain: PlainEnsemble, sample: Sample, changes: Sequence[dict[Any, Any]]) -> list[Run]:
+def _run_all(plain: PlainEnsemble, sample: Sample, changes: Sequence[dict[Any, Any]]) -> list[EnsembleRun]:
     runs = []
     for change in changes:
         run = plain.try_change(sample, change)
@@ -193,7 +193,7 @@ def _run_all(plain: PlainEnsemble, sample: Sample, changes: Sequence[dict[Any, A
     return runs
 
 
-def _is_servable(run: Run) -> bool:
+def _is_servable(run: EnsembleRun) -> bool:
     """Return whether no array is empty or holds None, and no member has returned NaN. The server rejects those."""
     arguments = [to_array(leaf) for flat in run.arguments for leaf in flat.leaves if not is_table(leaf)]
     outputs = [values for flat in run.outputs.values() for values in flat.leaves]

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ensemblectl.saving.running.plain import Flat, Run
+from ensemblectl.saving.running.plain import EnsembleRun, Flat
 
 _MAX_GROWTH = 16
 """The largest row has at most this multiple of the elements of the sample's largest."""
@@ -62,9 +62,9 @@ def is_oversized(values: Sequence[Flat], sample_runs: int) -> bool:
     return any(axes.max_limit < longest for axes in axes_by_leaf)
 
 
-def drop_oversized_probes(runs: Sequence[Run], resized: Sequence[Run]) -> list[Run]:
+def drop_oversized_probes(runs: Sequence[EnsembleRun], resized: Sequence[EnsembleRun]) -> list[EnsembleRun]:
     """Leave out the probes that would let a short axis, such as a spectrogram's bands, grow as long as a long one."""
-    kept: list[Run] = []
+    kept: list[EnsembleRun] = []
     oversized = _count_oversized_functions(runs, kept) if resized else 0
     for probe in sorted(resized, key=_measure_longest_axis, reverse=True):
         if _count_oversized_functions(runs, [*kept, probe]) <= oversized:
@@ -73,12 +73,12 @@ def drop_oversized_probes(runs: Sequence[Run], resized: Sequence[Run]) -> list[R
     return [probe for probe in resized if id(probe) in kept_ids]
 
 
-def _count_oversized_functions(runs: Sequence[Run], probes: Sequence[Run]) -> int:
+def _count_oversized_functions(runs: Sequence[EnsembleRun], probes: Sequence[EnsembleRun]) -> int:
     values_by_function = zip(*(run.arguments for run in (*runs, *probes)), strict=True)
     return sum(is_oversized(values, len(runs)) for values in values_by_function)
 
 
-def _measure_longest_axis(run: Run) -> int:
+def _measure_longest_axis(run: EnsembleRun) -> int:
     lengths = [0]
     for flat in run.arguments:
         lengths += [max(np.shape(leaf)[1:], default=0) for leaf in flat.leaves]

@@ -18,9 +18,9 @@ from ensemble_runtime.programs.functions.structures import rebuild, to_array
 from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.formats.tabular import is_classifier
-from ensemblectl.saving.reading.definition import Model, is_proxy
+from ensemblectl.saving.reading.definition import LiveModel, is_proxy
 from ensemblectl.saving.reading.sample import encode_texts
-from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
+from ensemblectl.saving.running.plain import EnsembleRun, Flat, PlainEnsemble
 from ensemblectl.saving.tensors.arrangement import arrange_runs
 from ensemblectl.saving.tensors.outputs import ObservedOutputs, are_distributions, declare_outputs
 from ensemblectl.util.messages import format_names
@@ -65,7 +65,7 @@ class RuleSetup:
         return values
 
 
-def attach_rule(plain: PlainEnsemble, weighting: Weighting | None, runs: Sequence[Run]) -> list[Run]:
+def attach_rule(plain: PlainEnsemble, weighting: Weighting | None, runs: Sequence[EnsembleRun]) -> list[EnsembleRun]:
     """Make plain Python apply the rule before any `postprocess`, and return the runs with their results.
 
     Raises:
@@ -184,7 +184,7 @@ def _has_probabilities(member: ObservedOutputs) -> bool:
     return is_classifier(member.model) and bool(((rows >= 0) & (rows <= 1)).all())
 
 
-def _list_classes(models: Sequence[Model]) -> tuple[str, ...]:
+def _list_classes(models: Sequence[LiveModel]) -> tuple[str, ...]:
     """Return the names of the classes, if any member has them. XGBoost knows only their indices."""
     known: dict[tuple[str, ...], Any] = {}
     for model in models:

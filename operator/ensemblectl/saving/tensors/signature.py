@@ -13,7 +13,7 @@ from ensemble_runtime.programs.functions.layout import EnsembleLayout, FunctionL
 from ensemble_runtime.programs.transforms.base import Tensors, take_row
 from ensemblectl.importing.authoring.typical_values import add_typical_numbers
 from ensemblectl.saving.reading.sample import declare_record
-from ensemblectl.saving.running.plain import PlainEnsemble, Run
+from ensemblectl.saving.running.plain import EnsembleRun, PlainEnsemble
 from ensemblectl.saving.tensors.arguments import (
     choose_length_limit,
     declare_arguments,
@@ -29,7 +29,7 @@ from ensemblectl.saving.tensors.row_sizes import Shape, drop_oversized_probes
 
 
 @dataclass(frozen=True)
-class Signature:
+class SavedSignature:
     """The tensors of a saved ensemble, and the runs that they are derived from."""
 
     layout: EnsembleLayout
@@ -38,7 +38,7 @@ class Signature:
     outputs: Sequence[TensorSpec]
     results: Sequence[ItemSpec] | None
     """None without a combine function."""
-    runs: Sequence[Run]
+    runs: Sequence[EnsembleRun]
     verified_runs: int
     """The number of the first `runs` whose results are stored. The others only show which sizes vary."""
     rows: Sequence[Tensors]
@@ -64,8 +64,8 @@ class Signature:
 
 
 def derive_signature(
-    plain: PlainEnsemble, record: Record, runs: Sequence[Run], probes: Probes, warnings: list[str]
-) -> Signature:
+    plain: PlainEnsemble, record: Record, runs: Sequence[EnsembleRun], probes: Probes, warnings: list[str]
+) -> SavedSignature:
     """Derive the signature from the runs on the sample, and from those kinds of probes that tensors can express.
 
     Raises:
@@ -104,7 +104,7 @@ class _Inputs:
     """By model; see `ObservedOutputs.longest_shapes`."""
 
 
-def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probes: Probes) -> Signature:
+def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[EnsembleRun], probes: Probes) -> SavedSignature:
     definition = plain.definition
     plain_runs = [*verified, *probes.resized]
     arrangement = arrange_runs(plain, plain_runs, len(verified) - len(probes.missing))
@@ -135,7 +135,7 @@ def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probe
     items = _declare_items(record, plain_runs, probes)
     if results is not None and arrangement.has_any_counts:
         results = list(map(allow_any_count, results))
-    return Signature(
+    return SavedSignature(
         ensemble,
         items,
         specs,
@@ -150,7 +150,7 @@ def _derive(plain: PlainEnsemble, record: Record, verified: Sequence[Run], probe
     )
 
 
-def _declare_items(record: Record, runs: Sequence[Run], probes: Probes) -> list[ItemSpec]:
+def _declare_items(record: Record, runs: Sequence[EnsembleRun], probes: Probes) -> list[ItemSpec]:
     # Probes are copies of one record, whose numbers would then seem to be typical.
     probe_ids = set(map(id, (*probes.missing, *probes.resized)))
     # With `predict`, a record may have several runs.

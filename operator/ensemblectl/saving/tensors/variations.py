@@ -16,7 +16,7 @@ from ensemble_runtime.programs.functions.layout import Record
 from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.reading.columns import LARGE_INTEGER
 from ensemblectl.saving.reading.plain_results import Result
-from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
+from ensemblectl.saving.running.plain import EnsembleRun, Flat, PlainEnsemble
 
 Changes = dict[Any, Any]
 """Other values for some columns of a record."""
@@ -114,7 +114,7 @@ def _enlarge(number: float) -> float:
     return (abs(number) or type(number)(1)) * (_SCALE if abs(number) * _SCALE < _MAX_SCALED else _SMALL_SCALE)
 
 
-def vary_results(plain: PlainEnsemble, layout: Record, run: Run) -> list[Result]:
+def vary_results(plain: PlainEnsemble, layout: Record, run: EnsembleRun) -> list[Result]:
     """Return the results for a run of one record if its numbers, or the members' outputs, are far larger or smaller.
 
     That reaches branches such as `None if score < 0.01` or `max(0, amount - 100)`. No member runs.

@@ -32,7 +32,7 @@ from ensemblectl.saving.errors import TransformNeededError
 from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.reading.sample import encode_sample
 from ensemblectl.saving.tensors.rules import RuleSetup
-from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.saving.tensors.signature import SavedSignature
 from ensemblectl.util.messages import format_names
 
 _FP32_DTYPES = ("float32", "Float32", "float[pyarrow]")
@@ -42,8 +42,8 @@ _FP32_FORMATS = (ModelFormat.XGBOOST, ModelFormat.CATBOOST)
 
 
 def drop_transform(
-    signature: Signature, rule: RuleSetup | None, members: list[StoredMember], warnings: list[str]
-) -> tuple[Signature, list[StoredMember]]:
+    signature: SavedSignature, rule: RuleSetup | None, members: list[StoredMember], warnings: list[str]
+) -> tuple[SavedSignature, list[StoredMember]]:
     """Return the signature and the members without a transform, or unchanged if the ensemble needs one."""
     if rule is None or _runs_user_code(signature, members):
         return signature, members
@@ -66,14 +66,14 @@ def drop_transform(
     return direct, connected
 
 
-def _runs_user_code(signature: Signature, members: Sequence[StoredMember]) -> bool:
+def _runs_user_code(signature: SavedSignature, members: Sequence[StoredMember]) -> bool:
     has_functions = any(function.selection is None for function in signature.layout.functions)
     has_python_members = any(format_info(member.source["format"]).runs_code for member in members)
     return has_functions or has_python_members or signature.results is not None
 
 
 def _declare_inputs(
-    signature: Signature, outputs: Sequence[TensorSpec], members: Sequence[StoredMember]
+    signature: SavedSignature, outputs: Sequence[TensorSpec], members: Sequence[StoredMember]
 ) -> list[TensorSpec]:
     """Return the inputs of a manifest without a transform.
 
@@ -167,7 +167,7 @@ def _check_capacity(inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec],
 
 
 def _connect_member(
-    signature: Signature, layout: MemberLayout, stored: StoredMember, inputs: Sequence[TensorSpec]
+    signature: SavedSignature, layout: MemberLayout, stored: StoredMember, inputs: Sequence[TensorSpec]
 ) -> StoredMember:
     """Return the member with the settings by which it reads `inputs`.
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from ensemble_runtime.config import DeviceKind, Precision
 from ensemble_runtime.config.formats import SAVED_TORCH_CLASS
-from ensemblectl.saving.reading.definition import Kind, Model
+from ensemblectl.saving.reading.definition import Kind, LiveModel
 from ensemblectl.saving.reading.gpu_state import read_tf32_flags
 from ensemblectl.saving.writing.settings.edits import Tree, get_value
 
@@ -38,7 +38,7 @@ def allows_gpus(*manifests: Tree) -> bool:
     return True
 
 
-def describe_precisions(models: Sequence[Model]) -> dict[str, str]:
+def describe_precisions(models: Sequence[LiveModel]) -> dict[str, str]:
     """Return a line of the report for each member that computes in 16 bits."""
     descriptions = {}
     for model in models:
@@ -48,7 +48,7 @@ def describe_precisions(models: Sequence[Model]) -> dict[str, str]:
     return descriptions
 
 
-def choose_precision(model: Model) -> Precision:
+def choose_precision(model: LiveModel) -> Precision:
     """Return a member's `precision`. Its file is in FP32, and its cell converts it."""
     if model.mode is not None and model.mode.gpu_precision is not None:
         return model.mode.gpu_precision

@@ -21,7 +21,7 @@ from ensemble_runtime.programs.functions.tensors.values import has_names
 from ensemblectl.importing.authoring import manifest
 from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.tensors.rules import RuleSetup
-from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.saving.tensors.signature import SavedSignature
 
 _HEADING = "# Written by ensemblectl.save."
 _CODE_NOTICE = "It runs your own code, which a cluster must allow."
@@ -49,7 +49,7 @@ def describe_file(path: Path, folder: Path, pins: Sequence[str] = ()) -> dict[st
 
 
 def build_spec(
-    signature: Signature,
+    signature: SavedSignature,
     rule: RuleSetup | None,
     members: Sequence[StoredMember],
     files: Mapping[str, Any],
@@ -70,7 +70,7 @@ def build_spec(
     return spec
 
 
-def _describe_transform(signature: Signature, rule: RuleSetup | None, files: Mapping[str, Any]) -> dict[str, Any]:
+def _describe_transform(signature: SavedSignature, rule: RuleSetup | None, files: Mapping[str, Any]) -> dict[str, Any]:
     options = FunctionsOptions(
         inputs=tuple(signature.record),
         outputs=signature.results and tuple(signature.results),
@@ -84,14 +84,14 @@ def _describe_transform(signature: Signature, rule: RuleSetup | None, files: Map
     return {"type": options.type_name, "allowCode": True, "files": dict(files), "options": _dump(options)}
 
 
-def _has_named_results(signature: Signature) -> bool:
+def _has_named_results(signature: SavedSignature) -> bool:
     if signature.results is None or is_whole_result(signature.results):
         return False
     return has_names(signature.runs[0].results[0].whole)
 
 
 def _describe_member(
-    signature: Signature, rule: RuleSetup | None, index: int, stored: StoredMember, folder: Path
+    signature: SavedSignature, rule: RuleSetup | None, index: int, stored: StoredMember, folder: Path
 ) -> dict[str, Any]:
     layout = signature.layout.members[index]
     fields = dict(stored.settings)

@@ -41,12 +41,12 @@ from ensemblectl.saving.formats.stored import (
 )
 from ensemblectl.saving.packing.captures import Captures
 from ensemblectl.saving.packing.pickling import pickle_objects
-from ensemblectl.saving.reading.definition import Kind, Model
+from ensemblectl.saving.reading.definition import Kind, LiveModel
 from ensemblectl.saving.reading.gpu_state import read_tf32_flags
 from ensemblectl.saving.running.plain import PlainEnsemble
 from ensemblectl.saving.running.prober import Prober, call_with_limit, silence_output
 from ensemblectl.saving.tensors.padding import list_padded_rows
-from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.saving.tensors.signature import SavedSignature
 from ensemblectl.saving.writing.gpu_settings import choose_precision
 
 _NETWORK_EXAMPLES = 8
@@ -72,7 +72,7 @@ _SECONDS_PER_WEIGHT = 5e-7
 
 
 def store_member(
-    signature: Signature,
+    signature: SavedSignature,
     outputs: Sequence[TensorSpec],
     index: int,
     folder: Path,
@@ -112,11 +112,11 @@ def store_member(
     return replace(stored, warnings=[f"runs {manner}, and is not accelerated: {cause}", *stored.warnings])
 
 
-def _add_precision(stored: StoredMember, model: Model) -> StoredMember:
+def _add_precision(stored: StoredMember, model: LiveModel) -> StoredMember:
     return replace(stored, settings={**stored.settings, "precision": choose_precision(model)})
 
 
-def _is_torch_code(model: Model) -> bool:
+def _is_torch_code(model: LiveModel) -> bool:
     """Return whether a Python member can follow its cell to a GPU."""
     if model.preprocess is not None:  # nothing can move the tensors within its arguments
         return False
@@ -157,7 +157,12 @@ def _remove(paths: Iterable[Path]) -> None:
 
 
 def _make_task(
-    signature: Signature, outputs: Sequence[TensorSpec], index: int, folder: Path, prober: Prober, captures: Captures
+    signature: SavedSignature,
+    outputs: Sequence[TensorSpec],
+    index: int,
+    folder: Path,
+    prober: Prober,
+    captures: Captures,
 ) -> MemberTask:
     member = signature.members[index]
     layout = signature.layout.members[index]
@@ -180,7 +185,7 @@ def _conform(rows: Tensors, inputs: Sequence[TensorSpec]) -> Tensors:
     return conform_tensors("save", rows, map(ItemSpec.from_tensor, inputs), count_rows(rows))
 
 
-def _choose_network_examples(task: MemberTask, signature: Signature) -> list[Example]:
+def _choose_network_examples(task: MemberTask, signature: SavedSignature) -> list[Example]:
     """Return examples of all sizes. An export may have recorded a branch that only some sizes take."""
     by_shape = {tuple(values.shape for values in example.inputs.values()): example for example in task.examples}
     distinct = list(by_shape.values())
@@ -233,7 +238,7 @@ def _write_python_member(task: MemberTask) -> StoredMember:
     return StoredMember(path, fields, settings, acceleration=NOT_ACCELERATED)
 
 
-def convert_models(models: Sequence[Model], store: Callable[[int], StoredMember]) -> list[StoredMember]:
+def convert_models(models: Sequence[LiveModel], store: Callable[[int], StoredMember]) -> list[StoredMember]:
     """Return the file of each model. `store` writes one by its position, or raises `UnsuitableError`.
 
     The first model of each architecture comes before all others, because its folds would fail alike.
@@ -266,7 +271,7 @@ def convert_models(models: Sequence[Model], store: Callable[[int], StoredMember]
     return [stored[index] for index in range(len(models))]
 
 
-def _convert_model(model: Model, store: Callable[[], StoredMember]) -> StoredMember:
+def _convert_model(model: LiveModel, store: Callable[[], StoredMember]) -> StoredMember:
     weights = sum(map(math.prod, _list_weight_shapes(model)))
     seconds = MODEL_CPU_SECONDS + _SECONDS_PER_WEIGHT * weights
     try:
@@ -275,13 +280,13 @@ def _convert_model(model: Model, store: Callable[[], StoredMember]) -> StoredMem
         raise UnsuitableError(f"its conversion was stopped after {seconds:.0f} s of CPU time") from None
 
 
-def _list_weight_shapes(model: Model) -> list[tuple[int, ...]]:
+def _list_weight_shapes(model: LiveModel) -> list[tuple[int, ...]]:
     if model.kind is Kind.TORCH:
         return [tuple(weight.shape) for weight in model.original.parameters()]
     return [tuple(weight.shape) for weight in model.original.weights] if model.kind is Kind.KERAS else []
 
 
-def _describe_architecture(model: Model) -> Hashable:
+def _describe_architecture(model: LiveModel) -> Hashable:
     if not model.is_network:  # two pipelines may have nothing in common, and none is slow to convert
         return model.name
     layers = model.original.modules() if model.kind is Kind.TORCH else model.original._flatten_layers()

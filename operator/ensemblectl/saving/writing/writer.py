@@ -40,11 +40,11 @@ from ensemblectl.saving.observing.observation import Observation
 from ensemblectl.saving.packing.captures import Captures
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.progress import Progress
-from ensemblectl.saving.reading.definition import Definition, Model
+from ensemblectl.saving.reading.definition import Definition, LiveModel
 from ensemblectl.saving.reading.project import ImportedProject
 from ensemblectl.saving.reading.sample import encode_sample, take_sample
 from ensemblectl.saving.tensors.rules import RuleSetup
-from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.saving.tensors.signature import SavedSignature
 from ensemblectl.saving.writing.folder import (
     BACKGROUND,
     FUNCTIONS,
@@ -70,7 +70,7 @@ class FolderWriter:
     """Writes the files of an ensemble into its draft folder."""
 
     observation: Observation
-    signature: Signature
+    signature: SavedSignature
     """That of the observation, or its form without a transform."""
     folder: Path
     name: str
@@ -259,7 +259,7 @@ def _write_project_files(project: ImportedProject, folder: Path) -> dict[str, An
 
 
 def _pickle_originals(
-    folder: Path, models: Sequence[Model], digests: Mapping[str, dict[str, str]], captures: Captures
+    folder: Path, models: Sequence[LiveModel], digests: Mapping[str, dict[str, str]], captures: Captures
 ) -> None:
     """Write the file. `digests` are by the name of each model.
 
@@ -306,7 +306,7 @@ def _write_originals(
 
 
 def write_background(
-    data: Any, signature: Signature, rule: RuleSetup | None, folder: Path, warnings: list[str]
+    data: Any, signature: SavedSignature, rule: RuleSetup | None, folder: Path, warnings: list[str]
 ) -> dict[str, Any]:
     """Write the background file, and return the manifest's field `explanation`.
 

@@ -57,7 +57,7 @@ class Readable(Protocol):
         """Return up to `size` bytes, or none at the end."""
 
 
-class HttpStatusError(ModelUnavailableError):
+class RejectedDownloadError(ModelUnavailableError):
     """A server rejected a request."""
 
     status = 0
@@ -244,7 +244,7 @@ class HttpFile:
         headers = {"Range": f"bytes={self._offset}-", "If-Range": self._validator} if self._offset else {}
         try:
             response = self._request(headers)
-        except HttpStatusError as error:
+        except RejectedDownloadError as error:
             if error.status != HTTPStatus.UNAUTHORIZED or self.authenticate is None:
                 raise
             self._credentials = self.authenticate(error.challenge) or None
@@ -297,7 +297,7 @@ class HttpFile:
             text += ": the response has no file"
         if response.headers.get("X-Error-Code") in _PRIVATE_ERROR_CODES:
             text += f"; {_PRIVATE_REPOSITORY}; use hf:// with a token in HF_TOKEN"
-        error = HttpStatusError(text)
+        error = RejectedDownloadError(text)
         error.status, error.challenge = response.status, response.headers.get("WWW-Authenticate", "")
         error.body = body
         raise error

@@ -21,8 +21,8 @@ from ensemble_runtime.config.formats import MAGIC_BYTES
 from ensemble_runtime.data.storage.archives import ArchivedFile, read_archive
 from ensemble_runtime.data.storage.download import (
     HttpFile,
-    HttpStatusError,
     Readable,
+    RejectedDownloadError,
     open_http,
     read_document,
     redact_uri,
@@ -195,12 +195,12 @@ class Artifact:
             try:
                 try:
                     file = stack.enter_context(open_http(url, self._authorization, headers, self._where))
-                except HttpStatusError as error:
+                except RejectedDownloadError as error:
                     if error.status != HTTPStatus.UNAUTHORIZED:
                         raise
                     self._authorization = self._authenticate(error.challenge)
                     file = stack.enter_context(open_http(url, self._authorization, headers, self._where))
-            except HttpStatusError as error:
+            except RejectedDownloadError as error:
                 raise self._explain_rejection(error) from None
             file.authenticate = self._authenticate
             yield file
@@ -216,7 +216,7 @@ class Artifact:
         with open_http(request.url, request.authorization, headers, self._where, request.form) as file:
             return read_document(file, self._where)
 
-    def _explain_rejection(self, error: HttpStatusError) -> ModelUnavailableError:
+    def _explain_rejection(self, error: RejectedDownloadError) -> ModelUnavailableError:
         if error.status not in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
             remedy = "check the repository and the tag"
         elif service := self._authenticator.untrusted_service:

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.models.combine.disagreement import SIGNALS
-from ensemble_runtime.server.dispatch.port import InferenceOutcome, TraceHooks, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OutcomeKind, TraceHooks
 from ensemble_runtime.server.shm.arena import SERVICES, Arena
 from ensemble_runtime.server.shm.codes import (
     ARRIVED,
@@ -232,7 +232,7 @@ def read_outcome(arena: Arena, lease: RowLease, verdict: int) -> InferenceOutcom
     members, status = arena.config.members, arena.status[:, lease.base : lease.base + lease.rows]
     timed_out = verdict == TIMED_OUT
     if timed_out and not arena.service_pids[_COMBINER]:
-        return InferenceOutcome(Verdict.INTERRUPTED, {})
+        return InferenceOutcome(OutcomeKind.INTERRUPTED, {})
     combined = [m for m, member in enumerate(members) if not member.shadow] if lease.members is None else lease.members
     if verdict == DONE_PARTIAL:
         missing = [m for m in combined if not arena.requests.used[lease.slot, m]]
@@ -240,10 +240,10 @@ def read_outcome(arena: Arena, lease: RowLease, verdict: int) -> InferenceOutcom
         missing = [m for m in combined if ((status[m] != ARRIVED) if timed_out else (status[m] > ARRIVED)).any()]
     reasons = {members[m].name: _describe_failure(arena, m, status[m]) for m in missing}
     if verdict == DONE_PARTIAL:
-        return InferenceOutcome(Verdict.PARTIAL, reasons)
+        return InferenceOutcome(OutcomeKind.PARTIAL, reasons)
     if not reasons:  # all members succeeded, but the combination failed
         reasons = {"combination": REASONS[0] if timed_out else f"{REASONS[RAISED]} ({arena.combiner_error.get()})"}
-    return InferenceOutcome(Verdict.TIMED_OUT if timed_out else Verdict.MEMBER_FAILED, reasons)
+    return InferenceOutcome(OutcomeKind.TIMED_OUT if timed_out else OutcomeKind.MEMBER_FAILED, reasons)
 
 
 def _describe_failure(arena: Arena, member: int, status: NDArray[np.uint8]) -> str:

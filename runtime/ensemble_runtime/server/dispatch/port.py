@@ -19,7 +19,7 @@ from ensemble_runtime.server.shm.unknown_categories import UnknownRows
 from ensemble_runtime.util.trace_context import TraceContext
 
 
-class Verdict(Enum):
+class OutcomeKind(Enum):
     """The kind of a request's outcome."""
 
     COMPLETE = "complete"
@@ -38,7 +38,7 @@ class Verdict(Enum):
 class InferenceOutcome:
     """The result of a request. `missing` maps each member that is not in the response to the reason."""
 
-    verdict: Verdict
+    verdict: OutcomeKind
     missing: dict[str, str]
     used: tuple[str, ...] | None = None
     """For a cascade: the members that processed at least one row."""
@@ -56,10 +56,10 @@ class InferenceOutcome:
     @property
     def answered(self) -> bool:
         """Whether the outputs hold a prediction."""
-        return self is COMPLETE or self.verdict in (Verdict.COMPLETE, Verdict.PARTIAL)
+        return self is COMPLETE or self.verdict in (OutcomeKind.COMPLETE, OutcomeKind.PARTIAL)
 
 
-COMPLETE = InferenceOutcome(Verdict.COMPLETE, {})
+COMPLETE = InferenceOutcome(OutcomeKind.COMPLETE, {})
 
 
 @dataclass(frozen=True, slots=True)

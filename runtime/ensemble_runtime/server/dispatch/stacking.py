@@ -12,7 +12,7 @@ import numpy as np
 from ensemble_runtime.config.combining.stacking import is_stacked, list_levels, request_inputs
 from ensemble_runtime.models.members.stacked_inputs import StackedInput
 from ensemble_runtime.server.dispatch.leases import RowLease
-from ensemble_runtime.server.dispatch.port import Health, InferenceOutcome, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import Health, InferenceOutcome, OutcomeKind, Pipeline, RequestOptions
 
 
 def add_stacking(pipeline: Pipeline[RowLease]) -> Pipeline[RowLease]:
@@ -107,7 +107,7 @@ class _StackedRequest:
     def _advance(self, outcome: InferenceOutcome) -> None:
         if outcome.missing or not outcome.answered:
             # The lease has no combined output yet, so the request cannot have a partial response.
-            self.done(replace(outcome, verdict=Verdict.MEMBER_FAILED) if outcome.answered else outcome)
+            self.done(replace(outcome, verdict=OutcomeKind.MEMBER_FAILED) if outcome.answered else outcome)
             return
         index = len(self.stack.config.inputs) + self.level
         values = self.stack.stacked_inputs[index].compute(self.lease.member_output)

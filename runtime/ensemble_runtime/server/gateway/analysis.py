@@ -30,7 +30,7 @@ from ensemble_runtime.models.evaluation.live_agreement import MirrorResult, Vers
 from ensemble_runtime.server.dispatch.batching import Batcher, VersionedPipeline
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.overtaking import OVERTAKING_PRIORITY
-from ensemble_runtime.server.dispatch.port import InferenceOutcome, OverloadedError, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OutcomeKind, OverloadedError, RequestOptions
 from ensemble_runtime.server.dispatch.stacking import add_stacking
 from ensemble_runtime.server.gateway.admission import AdmissionQueue
 from ensemble_runtime.server.gateway.service import InferenceService
@@ -272,7 +272,7 @@ class RowMirror(Mirror):
             add_stacking(pipeline).submit(lease, options, done.put_nowait)
             outcome = await done.get()
             self._seconds += sum(nanoseconds) / 1e9 / len(config.devices)
-            if outcome.verdict is not Verdict.COMPLETE:
+            if outcome.verdict is not OutcomeKind.COMPLETE:
                 return outcome.missing
             members = {member.name: i for i, member in enumerate(config.members) if not member.shadow}
             outputs = range(len(config.outputs))

@@ -15,7 +15,7 @@ from time import perf_counter_ns
 from typing import TYPE_CHECKING, cast
 
 from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
-from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Lease, Verdict
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Lease, OutcomeKind
 from ensemble_runtime.server.gateway.auth import ApiClient
 from ensemble_runtime.server.gateway.body import INLINE_BYTES, BodyBuffer, BodyReader
 from ensemble_runtime.server.gateway.errors import (
@@ -618,7 +618,7 @@ class InferenceCall:
         if not isinstance(response, Response):
             self._fail(response)
             return
-        if outcome is not COMPLETE and outcome.verdict is Verdict.PARTIAL:
+        if outcome is not COMPLETE and outcome.verdict is OutcomeKind.PARTIAL:
             service.counters.record_partial()
         service.counters.record_success(request.rows, self._started, self._submitted, finished)
         self._end(response.status)

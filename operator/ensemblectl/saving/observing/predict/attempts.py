@@ -30,7 +30,7 @@ from ensemblectl.saving.observing.predict.routed_runs import record_cases
 from ensemblectl.saving.observing.results import compare_results
 from ensemblectl.saving.observing.tracing import ProgramTrace
 from ensemblectl.saving.packing.outside import record_opened_files
-from ensemblectl.saving.reading.definition import Definition, Kind, Model, read_models
+from ensemblectl.saving.reading.definition import Definition, Kind, LiveModel, read_models
 from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.running.user_state import preserve_user_state
 from ensemblectl.util.messages import format_names
@@ -205,7 +205,7 @@ def _plan_members(
 
 
 def _measure_drift(
-    models: Sequence[Model], expected: Sequence[Result], traced: Sequence[Result], warnings: list[str]
+    models: Sequence[LiveModel], expected: Sequence[Result], traced: Sequence[Result], warnings: list[str]
 ) -> float:
     """Return the largest difference between the reference and its copy, which computes on the CPU in FP32."""
     is_converted = any(model.mode is not None for model in models)

@@ -19,7 +19,7 @@ from ensemble_runtime.programs.functions.layout import GpuLayout
 from ensemblectl.saving.observing.observation import Observation
 from ensemblectl.saving.observing.results import compute_results, name_program
 from ensemblectl.saving.progress import Progress
-from ensemblectl.saving.reading.definition import Definition, Model
+from ensemblectl.saving.reading.definition import Definition, LiveModel
 from ensemblectl.saving.reading.gpu_state import list_other_gpu_libraries, read_tf32_flags
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.plain import PlainEnsemble
@@ -87,7 +87,7 @@ def explain_unplanned_gpu_work(use: GpuUse | None, planned: Iterable[str]) -> st
     return f"calls of {format_names(unplanned)} run on the GPU, and fit no member" if unplanned else None
 
 
-def keep_precisions(models: Sequence[Model], use: GpuUse | None) -> None:
+def keep_precisions(models: Sequence[LiveModel], use: GpuUse | None) -> None:
     """Record the precision of each model's calls, which autocast around them may have chosen."""
     for model in models:
         if use is not None and model.mode is not None and model.name in use.precisions:

@@ -17,7 +17,7 @@ from ensemblectl.saving.reading.definition import Definition, Function
 from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.equality import is_same_value
-from ensemblectl.saving.running.plain import Flat, PlainEnsemble, Run
+from ensemblectl.saving.running.plain import EnsembleRun, Flat, PlainEnsemble
 
 _PROBE_GROWTH = 4
 """A synthetic record may cause this multiple of the sample's calls, and of its longest axis."""
@@ -56,7 +56,7 @@ class PredictEnsemble(PlainEnsemble):
                 self._max_length = max([self._max_length, *lengths])
         self._has_only_rows = all(member.example[0].has_rows for member in members)
 
-    def run(self, sample: Sample) -> Run:
+    def run(self, sample: Sample) -> EnsembleRun:
         """See `PlainEnsemble.run`."""
         calls = 0
 
@@ -72,13 +72,13 @@ class PredictEnsemble(PlainEnsemble):
         except _OversizedProbe:
             raise SaveError("a synthetic record is far larger than those of `data`") from None
 
-    def run_batch(self, sample: Sample, rows: Sequence[int]) -> Run:
+    def run_batch(self, sample: Sample, rows: Sequence[int]) -> EnsembleRun:
         """See `PlainEnsemble.run_batch`."""
         return self._trace(sample, rows, before_call=None)
 
     def _trace(
         self, sample: Sample, rows: Sequence[int] | None, before_call: Callable[[Sequence[Any]], None] | None
-    ) -> Run:
+    ) -> EnsembleRun:
         tracer = CallTracer()
         results = compute_results(self, TracedFunction(self.program, tracer, before_call).call, sample, rows)
         return self.build_run(sample, [member.pattern.select(tracer.calls) for member in self._members], results)
@@ -93,7 +93,9 @@ class PredictEnsemble(PlainEnsemble):
         """See `PlainEnsemble.combine`. The models compute their outputs again."""
         return list(self.run(sample).results)
 
-    def build_run(self, sample: Sample, exchanges: Sequence[Sequence[Exchange]], results: Sequence[Result]) -> Run:
+    def build_run(
+        self, sample: Sample, exchanges: Sequence[Sequence[Exchange]], results: Sequence[Result]
+    ) -> EnsembleRun:
         """Return the first call of each member, and in `later_rounds` its calls of other shapes."""
         rounds = {}
         for index in range(max(1, *map(len, exchanges))):
@@ -106,7 +108,7 @@ class PredictEnsemble(PlainEnsemble):
         first, *later = rounds.values()
         return replace(first, results=results, later_rounds=later)
 
-    def _build_round(self, sample: Sample, chosen: Mapping[str, Exchange]) -> Run:
+    def _build_round(self, sample: Sample, chosen: Mapping[str, Exchange]) -> EnsembleRun:
         arguments = [chosen[leader.model.name][0] for leader in self._leaders.values()]
         outputs = {}
         for model in self.definition.models:
@@ -115,7 +117,7 @@ class PredictEnsemble(PlainEnsemble):
             # Only for a synthetic record can the code have passed other arguments than to the leader.
             is_shared = bool(sample.positions) or is_same_value(shared, own_arguments)
             outputs[model.name] = output if is_shared else self.predict(model, shared)
-        return Run(sample, arguments, outputs, ())
+        return EnsembleRun(sample, arguments, outputs, ())
 
 
 def _measure_length(leaves: Sequence[Any]) -> int:

@@ -20,7 +20,7 @@ from ensemble_runtime.programs.functions.predict.whole import stand_for_workers
 from ensemble_runtime.programs.functions.structures import find_form, flatten_arguments
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.tracing import TracedCall
-from ensemblectl.saving.reading.definition import Definition, Kind, Model, make_unique, read_models, to_object_name
+from ensemblectl.saving.reading.definition import Definition, Kind, LiveModel, make_unique, read_models, to_object_name
 from ensemblectl.saving.running.equality import is_same_output, is_same_value
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble
 
@@ -68,7 +68,7 @@ class PlannedMember:
     """A member, and its calls for the sample."""
 
     pattern: CallPattern
-    model: Model
+    model: LiveModel
     exchanges: Sequence[Sequence[Exchange]]
     """For each record."""
 
@@ -78,7 +78,7 @@ class PlannedMember:
         return next(filter(None, self.exchanges))[0]
 
 
-def plan_members(models: Mapping[str, Model], traces: Sequence[Sequence[TracedCall]]) -> list[PlannedMember]:
+def plan_members(models: Mapping[str, LiveModel], traces: Sequence[Sequence[TracedCall]]) -> list[PlannedMember]:
     """Return the members, given the calls of each record. A model with several methods may become several."""
     calls = [call for trace in traces for call in trace]
     members: list[PlannedMember] = []
@@ -98,7 +98,7 @@ def plan_placeholder(name: str, records: int) -> PlannedMember:
     return PlannedMember(pattern, model, [[(row, row)]] * records)
 
 
-def _list_patterns(model: Model, calls: Sequence[TracedCall]) -> Iterator[CallPattern]:
+def _list_patterns(model: LiveModel, calls: Sequence[TracedCall]) -> Iterator[CallPattern]:
     by_method: dict[str, list[TracedCall]] = {}
     for call in calls:
         if call.model == model.name:
@@ -120,7 +120,7 @@ def _find_commonest(values: Sequence[Any]) -> Any:
     return value if count >= _MIN_SHARE * len(values) else None
 
 
-def _read_options(model: Model, call: TracedCall) -> tuple[tuple[str | int, Any], ...]:
+def _read_options(model: LiveModel, call: TracedCall) -> tuple[tuple[str | int, Any], ...]:
     """Return the constant keywords of a call. Those of a torch module stay among the arguments of its export."""
     _, keywords = call.arguments.structure.children
     if model.kind not in (Kind.TABULAR, Kind.KERAS):
@@ -129,7 +129,7 @@ def _read_options(model: Model, call: TracedCall) -> tuple[tuple[str | int, Any]
     return tuple((name, child.value) for name, child in pairs if child.kind == "constant")
 
 
-def _list_parameters(model: Model, method: str) -> tuple[str, ...]:
+def _list_parameters(model: LiveModel, method: str) -> tuple[str, ...]:
     function = model.unwrapped
     if method != CALL:
         function = getattr(function, method)
@@ -152,7 +152,7 @@ def _describe_form(arguments: Flat) -> Hashable:
     return arguments.structure, tuple(leaves)
 
 
-def _choose_model(model: Model, call: PlannedCall, exchanges: Sequence[Exchange]) -> Model | None:
+def _choose_model(model: LiveModel, call: PlannedCall, exchanges: Sequence[Exchange]) -> LiveModel | None:
     """Return the model itself, which has engines, if its usual call is this one. Otherwise return its method."""
     if model.kind is Kind.KERAS and call.method == "predict":
         model = replace(model, method=call.method)
@@ -165,7 +165,7 @@ def _choose_model(model: Model, call: PlannedCall, exchanges: Sequence[Exchange]
     return bound if _reproduces(bound, exchanges) else None
 
 
-def _is_usual_call(model: Model, call: PlannedCall, arguments: Flat) -> bool:
+def _is_usual_call(model: LiveModel, call: PlannedCall, arguments: Flat) -> bool:
     if not call.options.keys() <= _COMMON_OPTIONS:
         return False
     if model.kind is Kind.KERAS:
@@ -175,7 +175,7 @@ def _is_usual_call(model: Model, call: PlannedCall, arguments: Flat) -> bool:
     return call.method == (model.choose_call(arguments.copy_value()).method or CALL)
 
 
-def _reproduces(model: Model, exchanges: Sequence[Exchange]) -> bool:
+def _reproduces(model: LiveModel, exchanges: Sequence[Exchange]) -> bool:
     plain = PlainEnsemble(Definition([model], (), None, is_batched=False, keeps_types=True))
     plain.has_free_outputs = True
     try:
@@ -185,7 +185,7 @@ def _reproduces(model: Model, exchanges: Sequence[Exchange]) -> bool:
 
 
 def _add_member(
-    earlier: Sequence[PlannedMember], pattern: CallPattern, model: Model, exchanges: Sequence[Sequence[Exchange]]
+    earlier: Sequence[PlannedMember], pattern: CallPattern, model: LiveModel, exchanges: Sequence[Sequence[Exchange]]
 ) -> PlannedMember:
     """Return a member with names of its own. It shares the inputs of an earlier one that has had the same arguments."""
     names = [other.model.name for other in earlier]

@@ -25,7 +25,7 @@ from ensemblectl.saving.observing.results import compute_results
 from ensemblectl.saving.observing.tracing import CallTracer, TracedCall
 from ensemblectl.saving.packing.captures import Captures
 from ensemblectl.saving.packing.pickling import pickle_objects
-from ensemblectl.saving.reading.definition import Model
+from ensemblectl.saving.reading.definition import LiveModel
 from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.plain import Flat, PlainEnsemble, copy_leaf
@@ -37,7 +37,7 @@ class ProgramCopy:
     def __init__(
         self,
         function: Callable[[Any], Any],
-        models: Sequence[Model],
+        models: Sequence[LiveModel],
         *,
         widens_halves: bool,
         captures: Captures | None = None,
@@ -85,7 +85,7 @@ class ProgramCopy:
 class ImportedProgram(ProgramCopy):
     """The function of a project and its models. This process has imported them as a server will."""
 
-    def __init__(self, function: Callable[[Any], Any], models: Sequence[Model], *, widens_halves: bool) -> None:
+    def __init__(self, function: Callable[[Any], Any], models: Sequence[LiveModel], *, widens_halves: bool) -> None:
         self.originals = {model.name: model for model in models}
         self.widens_halves = widens_halves
         self.models = {model.name: model.original for model in models}

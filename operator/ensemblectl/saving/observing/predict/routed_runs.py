@@ -30,15 +30,15 @@ from ensemblectl.saving.observing.tracing import ProgramTrace, TracedCall
 from ensemblectl.saving.reading.plain_results import Result
 from ensemblectl.saving.reading.sample import encode_sample
 from ensemblectl.saving.running.equality import is_same_output
-from ensemblectl.saving.running.plain import Flat, Run
-from ensemblectl.saving.tensors.signature import Signature
+from ensemblectl.saving.running.plain import EnsembleRun, Flat
+from ensemblectl.saving.tensors.signature import SavedSignature
 
 if TYPE_CHECKING:
     pass
 
 
 def record_cases(
-    plain: PredictEnsemble, signature: Signature, runs: Sequence[Run], traces: Sequence[ProgramTrace]
+    plain: PredictEnsemble, signature: SavedSignature, runs: Sequence[EnsembleRun], traces: Sequence[ProgramTrace]
 ) -> tuple[StoredCases, Mapping[str, int]]:
     """Return the cases of a `predict`, and by member the number of calls that have not fit it.
 
@@ -61,7 +61,7 @@ def record_cases(
 class _CaseRecorder(Members):
     """Computes the members' outputs with the user's models, from the rows that the members will get."""
 
-    def __init__(self, plain: PredictEnsemble, signature: Signature) -> None:
+    def __init__(self, plain: PredictEnsemble, signature: SavedSignature) -> None:
         self.original_calls = Counter[str]()
         """By member, the calls that have not fit it."""
         self._plain = plain
@@ -77,21 +77,21 @@ class _CaseRecorder(Members):
         self._example = RowBatch(example, self._predict(MemberCall(example)))
         """A stored row has the inputs and the outputs of all members, so this one fills in those of the others."""
 
-    def record_case(self, run: Run) -> tuple[StoredRequest, list[Result]]:
+    def record_case(self, run: EnsembleRun) -> tuple[StoredRequest, list[Result]]:
         """Return the request for the record and the results of a run, and the results that a server would compute."""
         self._batches = []
         with self._router.install(), self._router.activate(RecordCalls(self)):
             served = compute_results(self._plain, self._plain.program.call, run.sample)
         return self._build_request(run), served
 
-    def repeat_calls(self, run: Run, calls: Sequence[TracedCall]) -> tuple[StoredRequest, list[Flat]]:
+    def repeat_calls(self, run: EnsembleRun, calls: Sequence[TracedCall]) -> tuple[StoredRequest, list[Flat]]:
         """Like `record_case`, but run only the recorded calls of the record, and return their outputs."""
         self._batches = []
         with self._router.install(), self._router.activate(RecordCalls(self)):
             served = list(map(self._plain.program.repeat_call, calls))
         return self._build_request(run), served
 
-    def _build_request(self, run: Run) -> StoredRequest:
+    def _build_request(self, run: EnsembleRun) -> StoredRequest:
         if not self._plain.program.models:  # a replica checks only the requests that have rows
             self._batches.append(self._example)
         inputs = encode_sample(self._signature.layout.record, run.sample)
@@ -134,7 +134,7 @@ def _fill(tensors: Tensors, example: Tensors) -> Tensors:
     return {name: tensors[name] if name in tensors else pad_rows(row, count) for name, row in example.items()}
 
 
-def _record_case(recorder: _CaseRecorder, run: Run) -> StoredRequest:
+def _record_case(recorder: _CaseRecorder, run: EnsembleRun) -> StoredRequest:
     try:
         request, served = recorder.record_case(run)
     except SaveError as error:
@@ -144,7 +144,7 @@ def _record_case(recorder: _CaseRecorder, run: Run) -> StoredRequest:
     return request
 
 
-def _repeat_calls(recorder: _CaseRecorder, run: Run, trace: ProgramTrace) -> StoredRequest:
+def _repeat_calls(recorder: _CaseRecorder, run: EnsembleRun, trace: ProgramTrace) -> StoredRequest:
     try:
         request, outputs = recorder.repeat_calls(run, trace.calls)
     except Exception as error:  # the user's models may raise anything
@@ -154,7 +154,7 @@ def _repeat_calls(recorder: _CaseRecorder, run: Run, trace: ProgramTrace) -> Sto
     return request
 
 
-def _record_probes(plain: PredictEnsemble, signature: Signature) -> Iterator[StoredRequest]:
+def _record_probes(plain: PredictEnsemble, signature: SavedSignature) -> Iterator[StoredRequest]:
     """Yield the requests that fit the members. Any other would make each replica run an own method at its start."""
     recorder = _CaseRecorder(plain, signature)
     for run in signature.runs[: signature.verified_runs]:

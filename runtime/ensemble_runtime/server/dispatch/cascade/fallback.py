@@ -19,7 +19,13 @@ from numpy.typing import NDArray
 from ensemble_runtime.models.combine.rules.base import ALL_ROWS, Array, Rows
 from ensemble_runtime.server.dispatch.cascade.stages import CascadeStages, bytes_by_row, to_ranges
 from ensemble_runtime.server.dispatch.leases import RowLease
-from ensemble_runtime.server.dispatch.port import InferenceOutcome, OverloadedError, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import (
+    InferenceOutcome,
+    OutcomeKind,
+    OverloadedError,
+    Pipeline,
+    RequestOptions,
+)
 
 _CAPACITY_POLL_SECONDS = 0.005
 
@@ -111,7 +117,7 @@ class QuorumFallback:
             query.poll = self._loop.call_later(_CAPACITY_POLL_SECONDS, partial(self.submit, query))
             return
         skipped = dict.fromkeys(query.options.only or (), "was skipped because the queue was full")
-        self._finish(query, query.lease, query.rows, InferenceOutcome(Verdict.TIMED_OUT, skipped))
+        self._finish(query, query.lease, query.rows, InferenceOutcome(OutcomeKind.TIMED_OUT, skipped))
 
     def _finish(self, query: FallbackQuery, lease: RowLease, rows: Rows, outcome: InferenceOutcome) -> None:
         """Add the members' outputs, which are in `rows` of `lease`, and pass the result to the request."""

@@ -28,10 +28,10 @@ from ensemble_runtime.server.dispatch.port import (
     CascadeStatus,
     Health,
     InferenceOutcome,
+    OutcomeKind,
     OverloadedError,
     Pipeline,
     RequestOptions,
-    Verdict,
 )
 from ensemble_runtime.server.shm.codes import REASONS
 from ensemble_runtime.server.shm.gateway_tables import SharedCounters
@@ -365,7 +365,7 @@ class _CascadeRequest:
             self.outputs[self.rows] = answers
         stages.write_outputs(self.lease, self.outputs)
         absent = [name for name in chain(*stages.names) if name not in known.present]
-        self.done(InferenceOutcome(Verdict.PARTIAL, {name: known.missing.get(name, REASONS[0]) for name in absent}))
+        self.done(InferenceOutcome(OutcomeKind.PARTIAL, {name: known.missing.get(name, REASONS[0]) for name in absent}))
 
     def _finish(self) -> None:
         cascade, lease = self.cascade, self.lease

@@ -13,7 +13,7 @@ from ensemble_runtime.config.serving import Quorum
 from ensemble_runtime.models.combine.class_scores import ClassScores
 from ensemble_runtime.models.combine.early_exit import ExitThreshold, StagedSum
 from ensemble_runtime.models.combine.rules.base import ALL_ROWS, Array, Rows
-from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Lease, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Lease, OutcomeKind, RequestOptions
 
 _DEFAULT_OPTIONS = RequestOptions()
 
@@ -89,7 +89,7 @@ class CascadeStages:
             if len(used) == all_members and agreement is None:
                 outcomes.append(COMPLETE)
             else:
-                outcomes.append(InferenceOutcome(Verdict.COMPLETE, {}, used, agreement=agreement))
+                outcomes.append(InferenceOutcome(OutcomeKind.COMPLETE, {}, used, agreement=agreement))
         return outcomes
 
     def prepare(self, lease: Lease, rows: int) -> None:

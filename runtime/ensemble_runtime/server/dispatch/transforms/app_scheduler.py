@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from functools import cached_property, partial
 from typing import Any
 
-from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Verdict
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, OutcomeKind
 from ensemble_runtime.server.dispatch.transforms.record_scheduler import RecordScheduler
 from ensemble_runtime.server.dispatch.transforms.scheduler import TaskScheduler
 from ensemble_runtime.server.dispatch.transforms.tasks import Chunk, Job, Task, WorkerConnection
@@ -31,7 +31,7 @@ from ensemble_runtime.server.shm.transform_channel import (
     Responded,
 )
 
-_NO_RECORD = InferenceOutcome(Verdict.BAD_ITEM, {})
+_NO_RECORD = InferenceOutcome(OutcomeKind.BAD_ITEM, {})
 """The outcome of a response that is not a prediction. The analysis and the prediction log skip it."""
 
 

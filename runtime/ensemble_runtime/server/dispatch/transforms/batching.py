@@ -31,7 +31,7 @@ from ensemble_runtime.server.dispatch.collector import (
     RequestCollector,
     has_plain_requests,
 )
-from ensemble_runtime.server.dispatch.port import InferenceOutcome, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OutcomeKind
 from ensemble_runtime.server.dispatch.transforms.leases import ItemLease, TaskResult
 from ensemble_runtime.server.dispatch.transforms.tasks import Job, JobQueue
 from ensemble_runtime.server.shm.arena import Arena
@@ -149,7 +149,7 @@ class RequestBatcher:
             if outcome.answered:
                 copy_share(merged, first, job.lease)
                 self._end_job(job, outcome)
-            elif outcome.verdict is Verdict.TIMED_OUT and job.is_due(now + TIMER_RESOLUTION_SECONDS):
+            elif outcome.verdict is OutcomeKind.TIMED_OUT and job.is_due(now + TIMER_RESOLUTION_SECONDS):
                 self._end_job(job, outcome)
             else:
                 failed.append(job)

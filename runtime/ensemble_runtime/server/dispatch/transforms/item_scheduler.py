@@ -14,7 +14,7 @@ from functools import partial
 from ensemble_runtime.config.transforms.spec import (
     get_memory_budget,
 )
-from ensemble_runtime.server.dispatch.port import InferenceOutcome, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OutcomeKind
 from ensemble_runtime.server.dispatch.transforms.batching import count_merged_rows
 from ensemble_runtime.server.dispatch.transforms.chunks import (
     describe_start,
@@ -239,7 +239,9 @@ class ItemScheduler(TaskScheduler):
             if task.state is TaskState.ENDED:
                 continue
             if task.job.requests:  # its requests then run alone
-                self._fail_task(task, InferenceOutcome(Verdict.INTERRUPTED, {}, message="a transform worker has died"))
+                self._fail_task(
+                    task, InferenceOutcome(OutcomeKind.INTERRUPTED, {}, message="a transform worker has died")
+                )
                 continue
             self._release_rows(task)
             task.state = TaskState.QUEUED
@@ -256,10 +258,10 @@ class ItemScheduler(TaskScheduler):
             return
         if not was_killed:
             message = "the item crashed a transform worker twice; it may be corrupt"
-            self._fail_task(task, InferenceOutcome(Verdict.BAD_ITEM, {}, message=message))
+            self._fail_task(task, InferenceOutcome(OutcomeKind.BAD_ITEM, {}, message=message))
         elif task.was_killed:
             message = "three transform workers were killed while they held the item, which may need too much memory"
-            self._fail_task(task, InferenceOutcome(Verdict.INTERRUPTED, {}, message=message))
+            self._fail_task(task, InferenceOutcome(OutcomeKind.INTERRUPTED, {}, message=message))
         else:  # one signal may have reached both workers
             task.was_killed = True
             self._task_queue.add_retry(task)

@@ -95,7 +95,7 @@ class TaskResult:
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
+class RequestItem:
     """One item of a request."""
 
     shapes: InputShapes
@@ -203,7 +203,7 @@ class ItemLease:
         """
         return self._inputs[index].data
 
-    def view_item(self, index: int) -> Item:
+    def view_item(self, index: int) -> RequestItem:
         """Return one item. It refers to the memory of this lease, which stays valid after the release."""
         inputs = []
         for shape, data in zip(self.shapes, self._inputs, strict=True):
@@ -215,9 +215,9 @@ class ItemLease:
                 size = len(data) // self.rows
                 inputs.append(data[index * size : (index + 1) * size])
         labels = self.file_labels[index] if self.file_labels else None
-        return Item(tuple(self.shapes), inputs, self.records[index] if self.records else None, labels)
+        return RequestItem(tuple(self.shapes), inputs, self.records[index] if self.records else None, labels)
 
-    def write_items(self, items: Sequence[Item]) -> None:
+    def write_items(self, items: Sequence[RequestItem]) -> None:
         """Fill the inputs with items of other leases."""
         self.records = [item.record for item in items if item.record is not None]
         if any(item.file_labels for item in items):

@@ -28,7 +28,7 @@ from ensemble_runtime.server.dispatch.collector import (
     TIMER_RESOLUTION_SECONDS,
     can_group_records,
 )
-from ensemble_runtime.server.dispatch.port import InferenceOutcome, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OutcomeKind
 from ensemble_runtime.server.dispatch.transforms.batching import MAX_SHARING_REQUESTS, can_share_rows, get_merge_key
 from ensemble_runtime.server.dispatch.transforms.chunks import name_member_outputs, read_result
 from ensemble_runtime.server.dispatch.transforms.leases import TaskResult
@@ -341,7 +341,7 @@ class RecordScheduler(TaskScheduler):
         task = chunk.task
         callers = self._list_callers(task, chunk.owners)
         is_client_record = not task.job.options.is_background
-        has_own_method = self._has_predict and is_client_record and outcome.verdict is Verdict.MEMBER_FAILED
+        has_own_method = self._has_predict and is_client_record and outcome.verdict is OutcomeKind.MEMBER_FAILED
         can_continue = has_own_method or len(callers) > 1
         if chunk.hands_over:
             self._release_chunk(chunk)
@@ -429,10 +429,10 @@ class RecordScheduler(TaskScheduler):
         item = task.first_item if task.count == 1 else None
         if was_killed:
             message = "a worker was killed while it ran the request, which may have taken effect"
-            self._end_job(task.job, InferenceOutcome(Verdict.INTERRUPTED, {}, message=message, status=503))
+            self._end_job(task.job, InferenceOutcome(OutcomeKind.INTERRUPTED, {}, message=message, status=503))
         else:
             message = "the function has crashed its worker; see the server log"
-            self._end_job(task.job, InferenceOutcome(Verdict.TRANSFORM_FAILED, {}, message=message, item=item))
+            self._end_job(task.job, InferenceOutcome(OutcomeKind.TRANSFORM_FAILED, {}, message=message, item=item))
 
 
 def _add_records(job: Job) -> None:

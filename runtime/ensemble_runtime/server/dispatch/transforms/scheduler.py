@@ -26,7 +26,13 @@ from ensemble_runtime.programs.transforms.base import InvalidItemError, ItemTooL
 from ensemble_runtime.programs.transforms.worker_interface import HttpStatusError
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.overtaking import LARGE_REQUEST_ROWS
-from ensemble_runtime.server.dispatch.port import InferenceOutcome, OverloadedError, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import (
+    InferenceOutcome,
+    OutcomeKind,
+    OverloadedError,
+    Pipeline,
+    RequestOptions,
+)
 from ensemble_runtime.server.dispatch.transforms.batching import RequestBatcher
 from ensemble_runtime.server.dispatch.transforms.chunks import (
     RowWindow,
@@ -58,9 +64,9 @@ _WATCH_SECONDS = 0.01
 """One timer watches all deadlines and workers, because a timer for each request costs more than passing it on."""
 _MEMBER_TIMEOUT_GRACE = 0.15
 """The time that the row pipeline gets to report a timeout itself, with the names of the late members."""
-_VERDICTS: dict[type[EnsembleError], Verdict] = {
-    InvalidItemError: Verdict.BAD_ITEM,
-    ItemTooLargeError: Verdict.ITEM_TOO_LARGE,
+_VERDICTS: dict[type[EnsembleError], OutcomeKind] = {
+    InvalidItemError: OutcomeKind.BAD_ITEM,
+    ItemTooLargeError: OutcomeKind.ITEM_TOO_LARGE,
 }
 
 
@@ -153,12 +159,14 @@ class TaskScheduler(ABC):
 
     def _describe_error(self, error: EnsembleError, item: int | None) -> InferenceOutcome:
         if isinstance(error, HttpStatusError):
-            return InferenceOutcome(Verdict.BAD_ITEM, {}, message=str(error), item=item, status=error.status)
-        return InferenceOutcome(_VERDICTS.get(type(error), Verdict.TRANSFORM_FAILED), {}, message=str(error), item=item)
+            return InferenceOutcome(OutcomeKind.BAD_ITEM, {}, message=str(error), item=item, status=error.status)
+        return InferenceOutcome(
+            _VERDICTS.get(type(error), OutcomeKind.TRANSFORM_FAILED), {}, message=str(error), item=item
+        )
 
     def _describe_large_results(self) -> InferenceOutcome:
         message = f"the results exceed {self._max_result_bytes >> 20} MiB; send fewer items in one request"
-        return InferenceOutcome(Verdict.ITEM_TOO_LARGE, {}, message=message)
+        return InferenceOutcome(OutcomeKind.ITEM_TOO_LARGE, {}, message=message)
 
     # -- timeouts ------------------------------------------------------------------------------------------------------
 
@@ -175,7 +183,7 @@ class TaskScheduler(ABC):
     def _expire(self, job: Job, now: float) -> None:
         is_predicting = any(task.is_predicting for task in self._list_awaited_tasks(job))
         if not is_predicting or job.is_due(now - _MEMBER_TIMEOUT_GRACE):
-            self._end_job(job, InferenceOutcome(Verdict.TIMED_OUT, {}, message=self._describe_timeout(job)))
+            self._end_job(job, InferenceOutcome(OutcomeKind.TIMED_OUT, {}, message=self._describe_timeout(job)))
 
     @abstractmethod
     def _list_awaited_tasks(self, job: Job) -> Sequence[Task]:
@@ -316,7 +324,7 @@ class TaskScheduler(ABC):
             return
         if error is not None:
             message = f"its outputs could not be copied: {error!r}"
-            self._handle_failed_rows(chunk, InferenceOutcome(Verdict.TRANSFORM_FAILED, {}, message=message))
+            self._handle_failed_rows(chunk, InferenceOutcome(OutcomeKind.TRANSFORM_FAILED, {}, message=message))
             return
         self._release_chunk(chunk)
         self._finish_task(task, copying.result())

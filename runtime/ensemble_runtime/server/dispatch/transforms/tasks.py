@@ -15,7 +15,7 @@ from typing import cast
 
 from ensemble_runtime.programs.transforms.base import Tensors
 from ensemble_runtime.server.dispatch.leases import RowLease
-from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, OutcomeKind, Pipeline, RequestOptions
 from ensemble_runtime.server.dispatch.transforms.leases import ItemLease
 from ensemble_runtime.server.shm.transform_channel import Command, FrameDecoder, RecordSource, Reply, encode_frame
 
@@ -85,7 +85,9 @@ class Job:
         agreements = [value for value in (previous.agreement, outcome.agreement) if value is not None]
         self.outcome = replace(
             previous,
-            verdict=Verdict.PARTIAL if Verdict.PARTIAL in (previous.verdict, outcome.verdict) else Verdict.COMPLETE,
+            verdict=OutcomeKind.PARTIAL
+            if OutcomeKind.PARTIAL in (previous.verdict, outcome.verdict)
+            else OutcomeKind.COMPLETE,
             missing=missing,
             used=used or None,
             agreement=min(agreements, default=None),

@@ -21,7 +21,7 @@ import orjson
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.server.dispatch.port import InferenceOutcome, Lease, Pipeline, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, Lease, OutcomeKind, Pipeline
 from ensemble_runtime.server.explanations.permutations import Attribution, Background, Walks
 from ensemble_runtime.server.gateway.errors import FailureReason, RequestError, bad_request, unavailable
 from ensemble_runtime.server.gateway.explain.runner import RowRunner, RowsFailedError
@@ -174,7 +174,7 @@ class Explainer:
 def _hide_cause(outcome: InferenceOutcome, row: int) -> RequestError:
     """Return the error for rows with values of the background. A model's own message may quote those values."""
     error = outcome_error(outcome)
-    if outcome.verdict in (Verdict.INTERRUPTED, Verdict.TIMED_OUT) and not outcome.missing:
+    if outcome.verdict in (OutcomeKind.INTERRUPTED, OutcomeKind.TIMED_OUT) and not outcome.missing:
         return error
     logger.warning("cannot explain a record: %s", error.cause or error.message)
     message = f"record {row}: the ensemble failed on a mix of its values and the background's; see the server log"

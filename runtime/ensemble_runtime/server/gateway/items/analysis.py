@@ -35,9 +35,9 @@ from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT, 
 from ensemble_runtime.server.dispatch.batching import Batcher
 from ensemble_runtime.server.dispatch.leases import RowLease
 from ensemble_runtime.server.dispatch.overtaking import OVERTAKING_PRIORITY
-from ensemble_runtime.server.dispatch.port import InferenceOutcome, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OutcomeKind, RequestOptions
 from ensemble_runtime.server.dispatch.stacking import add_stacking
-from ensemble_runtime.server.dispatch.transforms.leases import Item, ItemLease
+from ensemble_runtime.server.dispatch.transforms.leases import ItemLease, RequestItem
 from ensemble_runtime.server.dispatch.transforms.pipeline import ItemPipeline, TransformDispatcher
 from ensemble_runtime.server.gateway.analysis import (
     MAX_BYTES,
@@ -57,7 +57,7 @@ _MAX_ROUND_SECONDS = 1.0
 """A round runs each version twice, so a client's request waits behind about a quarter of it."""
 _OTHER_KEYS = "other keys"
 """Stands for the keys of a result that no output declares, which may be a client's values."""
-_TRANSFORM_ERRORS = (Verdict.BAD_ITEM, Verdict.ITEM_TOO_LARGE, Verdict.TRANSFORM_FAILED)
+_TRANSFORM_ERRORS = (OutcomeKind.BAD_ITEM, OutcomeKind.ITEM_TOO_LARGE, OutcomeKind.TRANSFORM_FAILED)
 
 
 def needs_whole_requests(versions: Versions) -> bool:
@@ -88,7 +88,7 @@ def count_round_requests(client_items: int, request_seconds: float, timeout_seco
     return max(1, min(MAX_MIRRORED_REQUESTS, client_items, int(round_seconds / request_seconds)))
 
 
-def _hash_item(item: Item) -> int:
+def _hash_item(item: RequestItem) -> int:
     digest = zlib.crc32(item.record or b"")
     for data in item.inputs:
         digest = zlib.crc32(repr(data.tolist()).encode() if data.dtype == object else data.tobytes(), digest)
@@ -173,7 +173,7 @@ class ItemMirror(Mirror):
         self._batch_items = (
             min(self._max_rows, dispatcher.max_items) if is_batched(arena.config.transforms or ()) else 1
         )
-        self._items: list[Item] = []
+        self._items: list[RequestItem] = []
         self._held_bytes = 0
         """The size of the requests to whose memory `_items` refer."""
         self._client_items = 0
@@ -211,20 +211,20 @@ class ItemMirror(Mirror):
             self._request_seconds = seconds / count
             await asyncio.sleep(compute_pause(seconds, self._gateways))
 
-    async def _analyze_round(self, requests: Sequence[Sequence[Item]], *, is_retry: bool = False) -> None:
+    async def _analyze_round(self, requests: Sequence[Sequence[RequestItem]], *, is_retry: bool = False) -> None:
         results = await asyncio.gather(*map(self._run_versions, requests, self._timers))
         for items, (current, candidate) in zip(requests, results, strict=True):
             await self._compare(items, current, candidate, is_retry=is_retry)
             if isinstance(candidate, InferenceOutcome) and self._has_failed():
                 return
 
-    async def _run_versions(self, items: Sequence[Item], timer: int) -> list[MirrorResult | InferenceOutcome]:
+    async def _run_versions(self, items: Sequence[RequestItem], timer: int) -> list[MirrorResult | InferenceOutcome]:
         runs = [partial(self._predict, pipeline, items, timer) for pipeline in self._pipelines]
         return await time_versions(runs)
 
     async def _compare(
         self,
-        items: Sequence[Item],
+        items: Sequence[RequestItem],
         current: MirrorResult | InferenceOutcome,
         candidate: MirrorResult | InferenceOutcome,
         *,
@@ -236,20 +236,20 @@ class ItemMirror(Mirror):
             await self._record(current, candidate, map(_hash_item, items))
         elif candidate.verdict in _TRANSFORM_ERRORS:
             self._fail(len(items), candidate.message)
-        elif candidate.verdict is not Verdict.TIMED_OUT:
+        elif candidate.verdict is not OutcomeKind.TIMED_OUT:
             self._check_members(len(items), candidate.missing, suspects=candidate.missing)
         elif is_retry:
             self._fail(len(items), "it exceeded timeoutMs twice")
         else:  # a burst of requests may have caused it
             await self._analyze_round([items], is_retry=True)
 
-    async def _lease(self, items: Sequence[Item]) -> ItemLease:
+    async def _lease(self, items: Sequence[RequestItem]) -> ItemLease:
         sizes = [sum(sizes) for sizes in zip(*(item.sizes for item in items), strict=True)]
         allocate = partial(self._dispatcher.lease, len(items), items[0].shapes, sizes)
         return await wait_for_lease(self._service.queue, allocate, self._dispatcher.release)
 
     async def _predict(
-        self, pipeline: ItemPipeline, items: Sequence[Item], timer: int
+        self, pipeline: ItemPipeline, items: Sequence[RequestItem], timer: int
     ) -> MirrorResult | InferenceOutcome:
         """Run items through all steps of a version. Return the result, or else the failure."""
         config = pipeline.config
@@ -269,7 +269,7 @@ class ItemMirror(Mirror):
         finally:
             self._table.slots[timer] = 0
             pipeline.release(lease)
-        if outcome.verdict is not Verdict.COMPLETE:
+        if outcome.verdict is not OutcomeKind.COMPLETE:
             return outcome
         return await asyncio.to_thread(self._read_result, lease, first_rows)
 

@@ -14,7 +14,7 @@ from ensemble_runtime.config import Datatype, OutputKind, Predictions, RuntimeCo
 from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.transforms.spec import has_postprocess
 from ensemble_runtime.data.tables.unknown_categories import RESPONSE_PARAMETER
-from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Lease, Verdict
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Lease, OutcomeKind
 from ensemble_runtime.server.gateway.admission import LARGE_BODY_BYTES
 from ensemble_runtime.server.gateway.errors import FailureReason, RequestError, bad_request, unavailable
 from ensemble_runtime.server.gateway.protocol import v1
@@ -44,7 +44,7 @@ from ensemble_runtime.util.wire_elements import (
 _MAX_CLASSIFIED_VALUES, _MAX_CLASS_LABELS = 2**20, 2**16
 """Per-response limits of the classification extension. More would delay other requests."""
 _FLOAT32 = np.dtype("<f4")
-_ITEM_STATUSES = {Verdict.BAD_ITEM: 400, Verdict.ITEM_TOO_LARGE: 413}
+_ITEM_STATUSES = {OutcomeKind.BAD_ITEM: 400, OutcomeKind.ITEM_TOO_LARGE: 413}
 
 EncodedOutput = tuple[dict[str, Any], bytes | memoryview | None]
 """An output's entry in the JSON, and its binary tensor if it has one."""
@@ -322,7 +322,7 @@ class ResponseEncoder:
             return found
         if outcome.unknown_categories:
             found |= self._count_unknown_categories(outcome.unknown_categories)
-        if outcome.verdict is Verdict.PARTIAL:
+        if outcome.verdict is OutcomeKind.PARTIAL:
             return found | {
                 "partial": True,
                 "members_used": ",".join(member for member in self._members if member not in outcome.missing),
@@ -377,7 +377,7 @@ def _count_inline_rows(spec: TensorSpec) -> int:
 
 def outcome_error(outcome: InferenceOutcome) -> RequestError:
     """Return the error for a failed outcome, naming the missing members and their reasons."""
-    if outcome.verdict is Verdict.INTERRUPTED and outcome.status is None:
+    if outcome.verdict is OutcomeKind.INTERRUPTED and outcome.status is None:
         return unavailable(outcome.message or "the combiner is restarting; retry the request")
     if outcome.status is not None:  # the function has run, so the response invites no retry
         reason = FailureReason.INVALID if outcome.status < 500 else FailureReason.INTERNAL
@@ -385,13 +385,13 @@ def outcome_error(outcome: InferenceOutcome) -> RequestError:
     item = "" if outcome.item is None else f"item {outcome.item}: "
     if outcome.verdict in _ITEM_STATUSES:
         return RequestError(_ITEM_STATUSES[outcome.verdict], item + outcome.message)
-    if outcome.verdict is Verdict.TRANSFORM_FAILED:
+    if outcome.verdict is OutcomeKind.TRANSFORM_FAILED:
         message = f"{item}a transform failed"
         return RequestError(500, message, FailureReason.INTERNAL, cause=f"{message}: {outcome.message}")
     members = _describe_missing(outcome)
-    if outcome.verdict is Verdict.TIMED_OUT and members:
+    if outcome.verdict is OutcomeKind.TIMED_OUT and members:
         return RequestError(504, f"timed out; missing members: {members}", FailureReason.TIMED_OUT)
-    if outcome.verdict is Verdict.TIMED_OUT:
+    if outcome.verdict is OutcomeKind.TIMED_OUT:
         cause = outcome.message or "the transforms did not finish"
         return RequestError(504, f"timed out; {cause}", FailureReason.TIMED_OUT)
     return _describe_member_failure(outcome)

@@ -27,10 +27,10 @@ from ensemble_runtime.server.dispatch.port import (
     CellStatus,
     Health,
     InferenceOutcome,
+    OutcomeKind,
     OverloadedError,
     RequestOptions,
     RequestTooLargeError,
-    Verdict,
 )
 from ensemble_runtime.server.gateway.server import serve
 from ensemble_runtime.server.supervise.listeners import Listeners
@@ -132,7 +132,7 @@ class ArrayPipeline:
         least = options.min_members or (quorum.min_members if quorum else len(members))
         deadline = options.deadline or (quorum.deadline_ms / 1e3 if quorum else None)
 
-        def settle(missing: dict[str, str], verdict: Verdict) -> None:
+        def settle(missing: dict[str, str], verdict: OutcomeKind) -> None:
             for timer in lease.timers:
                 timer.cancel()
             lease.used = tuple(member for member in members if member not in missing)
@@ -146,22 +146,22 @@ class ArrayPipeline:
             if len(arrived) == len(members):
                 missing = {m: self.failing[m] for m in members if m in self.failing}
                 enough = len(members) - len(missing) >= least
-                settle(missing, Verdict.PARTIAL if enough else Verdict.MEMBER_FAILED)
+                settle(missing, OutcomeKind.PARTIAL if enough else OutcomeKind.MEMBER_FAILED)
 
-        def late(verdict: Verdict) -> None:
+        def late(verdict: OutcomeKind) -> None:
             missing = {m: "deadline passed" for m in members if m not in arrived} | {
                 m: self.failing[m] for m in members if m in self.failing
             }
-            if verdict is Verdict.TIMED_OUT or len(members) - len(missing) >= least:
+            if verdict is OutcomeKind.TIMED_OUT or len(members) - len(missing) >= least:
                 settle(missing, verdict)
 
         arrived: set[str] = set()
         for member in members:
             lease.timers.append(loop.call_later(self.delays.get(member, 0), arrive, member))
         if deadline is not None:
-            lease.timers.append(loop.call_later(deadline - options.age, late, Verdict.PARTIAL))
+            lease.timers.append(loop.call_later(deadline - options.age, late, OutcomeKind.PARTIAL))
         timeout = options.timeout or serving.timeout_ms / 1e3
-        lease.timers.append(loop.call_later(timeout - options.age, late, Verdict.TIMED_OUT))
+        lease.timers.append(loop.call_later(timeout - options.age, late, OutcomeKind.TIMED_OUT))
 
     def cancel(self, lease: ArrayLease) -> None:
         for timer in lease.timers:

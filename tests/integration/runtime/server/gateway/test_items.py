@@ -23,7 +23,7 @@ import tritonclient.grpc as triton_grpc
 import tritonclient.http as triton_http
 from tritonclient.utils import InferenceServerException
 
-from ensemble_runtime.server.dispatch.port import InferenceOutcome, TransformWorkerStatus, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OutcomeKind, TransformWorkerStatus
 from ensemble_runtime.server.gateway.admission import LargeBodyBuffer
 from ensemble_runtime.server.gateway.items import encoder, parser
 from ensemble_runtime.util.wire_elements import decode_texts, encode_texts
@@ -46,7 +46,7 @@ def detect(item: dict[str, Any]) -> dict[str, Any] | InferenceOutcome:
     image = item["image"]
     if not isinstance(image, bytes):
         return {"boxes": np.zeros((0, 6), np.float32), "mask": image[..., 0]}
-    failures = {b"bad": Verdict.BAD_ITEM, b"huge": Verdict.ITEM_TOO_LARGE, b"bug": Verdict.TRANSFORM_FAILED}
+    failures = {b"bad": OutcomeKind.BAD_ITEM, b"huge": OutcomeKind.ITEM_TOO_LARGE, b"bug": OutcomeKind.TRANSFORM_FAILED}
     if image in failures:
         return InferenceOutcome(failures[image], {}, message="the cause")
     values = np.frombuffer(image[1:], np.uint8).astype(np.float32)
@@ -156,7 +156,7 @@ def test_optional_outputs_are_computed_only_on_request(scans: Any) -> None:
 
 
 def test_file_response_reports_missing_members_in_a_header(scans: Any, lane: str) -> None:
-    scans.pipeline.outcome = InferenceOutcome(Verdict.PARTIAL, {"b": "raised 'é\r\n'"})
+    scans.pipeline.outcome = InferenceOutcome(OutcomeKind.PARTIAL, {"b": "raised 'é\r\n'"})
     response = scans.post(FILE, lane)
     parameters = json.loads(response.headers["inference-response-parameters"])
     assert (parameters["partial"], parameters["members_used"], response.body) == (True, "a,c", FILE[::-1])

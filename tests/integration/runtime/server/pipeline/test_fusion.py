@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ensemble_runtime.server.dispatch.port import Verdict
+from ensemble_runtime.server.dispatch.port import OutcomeKind
 
 NAN = -2.0
 
@@ -64,10 +64,10 @@ async def one_spoils_a_row(client: Any) -> None:
     sound = client.rows(2)
     asked = client.ask(rows, min_members=2, individually=False), client.ask(sound, individually=False)
     answer, beside = await asyncio.gather(*asked)
-    assert answer.outcome.verdict is Verdict.PARTIAL
+    assert answer.outcome.verdict is OutcomeKind.PARTIAL
     assert answer.outcome.missing == {"moody": "returned NaN or infinity"}
     np.testing.assert_allclose(answer.output, rows[:, :3], rtol=1e-6)
-    assert beside.outcome.verdict is Verdict.COMPLETE
+    assert beside.outcome.verdict is OutcomeKind.COMPLETE
     errors = {cell.member: cell.errors for cell in client.batcher.health().cells}
     assert errors == {"moody": 1, "steady": 0, "other": 0}
     # The request spans several batches, and only one contains the bad row.

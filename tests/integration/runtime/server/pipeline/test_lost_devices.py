@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.server.dispatch.port import Verdict
+from ensemble_runtime.server.dispatch.port import OutcomeKind
 from support.suspension import HOUR_MS, suspended
 
 ENDS_CONTEXT, BREAKS, LACKS_MEMORY = -8.0, -9.0, -10.0
@@ -25,7 +25,7 @@ def rows(client: Any, mood: float | None = None) -> np.ndarray:
 
 async def check(client: Any, values: np.ndarray) -> None:
     answer = await client.ask(values)
-    assert answer.outcome.verdict is Verdict.COMPLETE, answer.outcome
+    assert answer.outcome.verdict is OutcomeKind.COMPLETE, answer.outcome
     np.testing.assert_array_equal(answer.output, values[:, :3])
 
 
@@ -39,7 +39,7 @@ async def lose_the_context(client: Any) -> list[str]:
         outcome = (await poor).outcome
         reason = client.batcher.health().reason
     answers = await asyncio.gather(first, *others)
-    assert all(answer.outcome.verdict is Verdict.COMPLETE for answer in answers), answers
+    assert all(answer.outcome.verdict is OutcomeKind.COMPLETE for answer in answers), answers
     assert client.cells("fragile")[0].restarts == 2
     await check(client, rows(client))
     await client.settled()
@@ -71,7 +71,7 @@ def test_out_of_memory_error_does_not_restart_process(run: Callable[..., Any], o
 async def one_of_two_is_broken(client: Any) -> tuple[int, int]:
     """Return the batch counts of the healthy and the broken cell under several clients."""
     failed = await client.ask(rows(client, BREAKS))
-    assert failed.outcome.verdict is Verdict.MEMBER_FAILED
+    assert failed.outcome.verdict is OutcomeKind.MEMBER_FAILED
 
     async def go_on() -> None:
         for _ in range(40):

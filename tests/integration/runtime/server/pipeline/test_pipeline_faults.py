@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.server.dispatch.port import Verdict
+from ensemble_runtime.server.dispatch.port import OutcomeKind
 from support.suspension import HOUR_MS
 
 DIED = "died or hung on this request"
@@ -93,7 +93,7 @@ class Load:
                 np.testing.assert_allclose(answer.output, self.client.expected(values), rtol=1e-6)
             else:
                 # Only a request that was in flight during two crashes may fail, and the error says so.
-                assert answer.outcome.verdict is Verdict.MEMBER_FAILED
+                assert answer.outcome.verdict is OutcomeKind.MEMBER_FAILED
                 self.failures.append(answer.outcome.missing)
             self.answers += 1
 
@@ -309,7 +309,7 @@ async def stopped_in_a_batch(client: Any) -> dict[str, str]:
     await client.until(lambda: client.batcher._arena.batch_started[0] or poor.done())
     later = asyncio.create_task(client.ask_and_check(2))
     answer = await poor
-    assert answer.outcome.verdict is Verdict.MEMBER_FAILED
+    assert answer.outcome.verdict is OutcomeKind.MEMBER_FAILED
     await later
     await client.ask_and_check(5)
     return answer.outcome.missing
@@ -335,7 +335,7 @@ async def dead_combiner(client: Any) -> None:
     """A request times out while the combiner is stopped; serving resumes when it is killed."""
     stopped = client.kill("combiner", signal.SIGSTOP)
     answer = await client.ask(client.rows(2), timeout=0.3)
-    assert answer.outcome.verdict is Verdict.TIMED_OUT
+    assert answer.outcome.verdict is OutcomeKind.TIMED_OUT
     late = asyncio.create_task(client.ask_and_check(2))
     expiring = asyncio.create_task(client.ask_and_check(2, min_members=1, deadline=0.1))
     # The stopped combiner has read neither the cancellation nor the expired deadline.

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.models.combine.disagreement import disagreement
-from ensemble_runtime.server.dispatch.port import Verdict
+from ensemble_runtime.server.dispatch.port import OutcomeKind
 
 RAISES, NAN, MISSHAPEN, HANGS = -1.0, -2.0, -3.0, -4.0
 STACK_RAISES, STACK_NAN, STACK_HANGS = -5.0, -6.0, -7.0
@@ -34,7 +34,7 @@ async def send_with_faults(client: Any, moods: list[float | None], expected: Cal
     answers = await asyncio.gather(*(client.ask(values) for values in requests))
     for mood, values, answer in zip(moods, requests, answers, strict=True):
         if mood is None:
-            assert answer.outcome.verdict is Verdict.COMPLETE, answer.outcome
+            assert answer.outcome.verdict is OutcomeKind.COMPLETE, answer.outcome
             np.testing.assert_allclose(answer.output, expected(values), rtol=1e-6)
     return [answer.outcome for mood, answer in zip(moods, answers, strict=True) if mood is not None]
 
@@ -47,14 +47,14 @@ async def faulty_members(client: Any) -> None:
     none, started = None, client.batcher._arena.batch_started
     for _ in range(3):
         outcomes = await send_with_faults(client, [none, RAISES, none, NAN, none, MISSHAPEN, none, none], plain_mean)
-        assert [outcome.verdict for outcome in outcomes] == [Verdict.MEMBER_FAILED] * 3
+        assert [outcome.verdict for outcome in outcomes] == [OutcomeKind.MEMBER_FAILED] * 3
         assert [list(outcome.missing) for outcome in outcomes] == [["moody"]] * 3
         raised, nan, misshapen = (outcome.missing["moody"] for outcome in outcomes)
         assert raised.startswith("raised an error (")
         assert nan == "returned NaN or infinity"
         assert misshapen.startswith("returned a wrong shape (")
     partial = await client.ask(rows_with_fault(client, RAISES), min_members=2)
-    assert partial.outcome.verdict is Verdict.PARTIAL
+    assert partial.outcome.verdict is OutcomeKind.PARTIAL
     assert set(partial.members) == {"spoiler", "steady"}
     np.testing.assert_allclose(partial.output, np.mean(list(partial.members.values()), axis=0), rtol=1e-6)
 
@@ -87,15 +87,15 @@ async def faulty_stack(client: Any) -> None:
     none = None
     outcomes = await send_with_faults(client, [none, STACK_RAISES, none, STACK_NAN, none], stacked)
     assert all(outcome.missing["combination"].startswith("raised an error (") for outcome in outcomes)
-    assert [outcome.verdict for outcome in outcomes] == [Verdict.MEMBER_FAILED] * 2
+    assert [outcome.verdict for outcome in outcomes] == [OutcomeKind.MEMBER_FAILED] * 2
 
     # Stacking needs all members, even with a quorum.
     failed = await client.ask(rows_with_fault(client, RAISES), min_members=1)
-    assert failed.outcome.verdict is Verdict.MEMBER_FAILED
+    assert failed.outcome.verdict is OutcomeKind.MEMBER_FAILED
 
     combiner = client.pid("combiner")
     (hung,) = await asyncio.gather(client.ask(rows_with_fault(client, STACK_HANGS), timeout=1.0))
-    assert hung.outcome.verdict is Verdict.TIMED_OUT
+    assert hung.outcome.verdict is OutcomeKind.TIMED_OUT
     await client.back("combiner", combiner)
     assert not await send_with_faults(client, [none] * 6, stacked)
 
@@ -180,17 +180,17 @@ async def any_length(client: Any) -> None:
 
     answers = await asyncio.gather(*(ask(length, rows) for length in range(1, 9) for rows in (1, 3, 11)))
     for values, answer in answers:
-        assert answer.outcome.verdict is Verdict.COMPLETE, answer.outcome
+        assert answer.outcome.verdict is OutcomeKind.COMPLETE, answer.outcome
         assert answer.output.shape == values.shape
         np.testing.assert_allclose(answer.output, values * 2.0, rtol=1e-6)  # of 1, 2 and 3
         np.testing.assert_allclose(answer.members["triple"], values * 3.0, rtol=1e-6)
 
     values, answer = await ask(5, 2, negative=True)
-    assert answer.outcome.verdict is Verdict.MEMBER_FAILED
+    assert answer.outcome.verdict is OutcomeKind.MEMBER_FAILED
     assert list(answer.outcome.missing) == ["shortened"], "it differs from the other two"
     values = np.random.default_rng(0).random((2, 4), dtype="f4") - 2.0
     partial = await client.ask(values, min_members=2)
-    assert partial.outcome.verdict is Verdict.PARTIAL
+    assert partial.outcome.verdict is OutcomeKind.PARTIAL
     np.testing.assert_allclose(partial.output, values * 2.5, rtol=1e-6)
     await client.settled()
     assert client.cells("shadow")[0].rows == client.cells("triple")[0].rows
@@ -200,7 +200,7 @@ async def beside_a_shadow(client: Any) -> None:
     for rows in (1, 3, 8):
         await client.ask(rows_with_fault(client, None, rows))
     failed = await client.ask(rows_with_fault(client, RAISES, 2))
-    assert failed.outcome.verdict is Verdict.MEMBER_FAILED
+    assert failed.outcome.verdict is OutcomeKind.MEMBER_FAILED
     await client.settled()
     (shadow,) = client.batcher.health().shadows
     assert (shadow.name, shadow.rows, shadow.agreeing) == ("shadow", 12, None)
@@ -233,7 +233,7 @@ async def segments_that_differ(client: Any) -> None:
     np.testing.assert_array_equal(alike.output, values)
     values[8, 0] = 2.0  # the second segment begins with it
     differing = await client.ask(values)
-    assert differing.outcome.verdict is Verdict.MEMBER_FAILED
+    assert differing.outcome.verdict is OutcomeKind.MEMBER_FAILED
     reason = "returned a wrong shape (member 'whimsical': rows of one request differ in shape)"
     assert differing.outcome.missing == {"whimsical": reason}
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ensemble_runtime.server.dispatch.port import OverloadedError, RequestTooLargeError, Verdict
+from ensemble_runtime.server.dispatch.port import OutcomeKind, OverloadedError, RequestTooLargeError
 from support.suspension import HOUR_MS, suspended, wait_until_asleep
 
 PATIENT = {"memberTimeoutMs": HOUR_MS}
@@ -88,7 +88,7 @@ async def compete_for_busy_device(client: Any) -> None:
         return all(future.done() for _, future in submitted)
 
     await client.until(has_finished)
-    assert all(future.result().verdict is Verdict.COMPLETE for _, future in submitted)
+    assert all(future.result().verdict is OutcomeKind.COMPLETE for _, future in submitted)
 
 
 @pytest.mark.parametrize("hosting", ["PerCell", "PerDevice"])
@@ -154,11 +154,11 @@ async def late_members(client: Any) -> None:
 
     with suspended(client.pid("slow")):
         answer = await ask(1.1, timeout=1)
-        assert answer.outcome.verdict is Verdict.TIMED_OUT
+        assert answer.outcome.verdict is OutcomeKind.TIMED_OUT
         assert answer.outcome.missing == {"slow": LATE}
 
         partial = await ask_and_check(0.2, min_members=1, deadline=0.1)
-        assert partial.outcome.verdict is Verdict.PARTIAL
+        assert partial.outcome.verdict is OutcomeKind.PARTIAL
         assert partial.outcome.missing == {"slow": LATE}
         assert set(partial.members) == {"fast"}
 
@@ -168,7 +168,7 @@ async def late_members(client: Any) -> None:
 
         # The time to receive the body counts towards both limits, and here uses them up.
         answer = await client.ask(client.rows(3), timeout=3600, age=3601.0)
-        assert answer.outcome.verdict is Verdict.TIMED_OUT
+        assert answer.outcome.verdict is OutcomeKind.TIMED_OUT
         partial = await client.ask_and_check(3, min_members=1, deadline=600, age=601.0, timeout=3600)
         assert partial.outcome.missing == {"slow": LATE}
 
@@ -178,10 +178,10 @@ async def late_members(client: Any) -> None:
         while not impatient.done():
             await asyncio.wait([impatient], timeout=0.01)
             client.clock.advance(0.1)
-        assert impatient.result().outcome.verdict is Verdict.TIMED_OUT
+        assert impatient.result().outcome.verdict is OutcomeKind.TIMED_OUT
         await client.until(lambda: not len(client.batcher._arena.controls[0]))  # the combiner knows of the deadline
         assert not patient.done()
-    assert (await patient).outcome.verdict is Verdict.COMPLETE
+    assert (await patient).outcome.verdict is OutcomeKind.COMPLETE
     await client.settled()
 
 

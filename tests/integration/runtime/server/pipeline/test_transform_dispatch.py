@@ -20,10 +20,10 @@ from PIL import Image
 from ensemble_runtime.server.dispatch.cascade.pipeline import CascadePipeline
 from ensemble_runtime.server.dispatch.port import (
     InferenceOutcome,
+    OutcomeKind,
     OverloadedError,
     RequestOptions,
     RequestTooLargeError,
-    Verdict,
 )
 from ensemble_runtime.server.dispatch.transforms import scheduler
 from support.sample_transforms import Action, compute_expected, declare, make_item
@@ -61,7 +61,7 @@ class Stage:
 
     async def check(self, *items: np.ndarray, sign: int = 1, **options: Any) -> None:
         outcome, outputs = await self.request(*items, **options)
-        assert outcome.verdict is Verdict.COMPLETE, outcome
+        assert outcome.verdict is OutcomeKind.COMPLETE, outcome
         np.testing.assert_allclose(sign * outputs, [compute_expected(item, self.offset) for item in items], rtol=1e-5)
 
     def workers(self) -> Any:
@@ -116,13 +116,13 @@ def test_each_item_gets_the_outputs_of_its_own_rows(run: Any, simulated: Any, ch
 async def fail_items(client: Any) -> None:
     stage = Stage(client)
     verdicts = {
-        Action.REJECT: (Verdict.BAD_ITEM, "x: got a bad item"),
-        Action.REJECT_AS_LARGE: (Verdict.ITEM_TOO_LARGE, "x: got a large item"),
-        Action.RAISE_IN_MERGE: (Verdict.TRANSFORM_FAILED, "KeyError"),
-        Action.WRONG_SHAPE: (Verdict.TRANSFORM_FAILED, "got the shape [5], expected [4]"),
-        Action.CRASH: (Verdict.BAD_ITEM, "crashed a transform worker twice"),
-        Action.CRASH_IN_MERGE: (Verdict.BAD_ITEM, "crashed a transform worker twice"),
-        Action.KILL: (Verdict.INTERRUPTED, "were killed"),
+        Action.REJECT: (OutcomeKind.BAD_ITEM, "x: got a bad item"),
+        Action.REJECT_AS_LARGE: (OutcomeKind.ITEM_TOO_LARGE, "x: got a large item"),
+        Action.RAISE_IN_MERGE: (OutcomeKind.TRANSFORM_FAILED, "KeyError"),
+        Action.WRONG_SHAPE: (OutcomeKind.TRANSFORM_FAILED, "got the shape [5], expected [4]"),
+        Action.CRASH: (OutcomeKind.BAD_ITEM, "crashed a transform worker twice"),
+        Action.CRASH_IN_MERGE: (OutcomeKind.BAD_ITEM, "crashed a transform worker twice"),
+        Action.KILL: (OutcomeKind.INTERRUPTED, "were killed"),
     }
     deaths = {Action.CRASH: 2, Action.CRASH_IN_MERGE: 2, Action.KILL: 3}
     for action, (verdict, message) in verdicts.items():
@@ -216,7 +216,7 @@ async def cancel_and_expire(client: Any) -> None:
     assert stage.count("rows") < 100_000
 
     outcome, _ = await stage.request(make_item(1, 100_000), timeout=0.1)
-    assert outcome.verdict is Verdict.TIMED_OUT
+    assert outcome.verdict is OutcomeKind.TIMED_OUT
     await stage.settle()
     assert stage.count("restarts") == 0
 
@@ -227,7 +227,7 @@ async def cancel_and_expire(client: Any) -> None:
     (job,) = client.dispatcher.schedulers[0].jobs.values()
     job.arrival -= client.config.serving.timeout_ms / 1000
     outcome, _ = await request
-    assert (outcome.verdict, outcome.missing) == (Verdict.TIMED_OUT, {})
+    assert (outcome.verdict, outcome.missing) == (OutcomeKind.TIMED_OUT, {})
     await stage.check(make_item(2), make_item(3), make_item(4))
     await client.until(lambda: stage.count("restarts") == 1)
     await stage.settle()
@@ -243,7 +243,7 @@ async def give_up_during_long_steps(client: Any) -> None:
     await client.until(lambda: stage.count("items") == 1)
     stage.pipeline.cancel(lease)
     outcome, _ = await stage.request(make_item(1, seconds=3), timeout=0.1)
-    assert outcome.verdict is Verdict.TIMED_OUT
+    assert outcome.verdict is OutcomeKind.TIMED_OUT
 
     await stage.check(make_item(2, seconds=3))  # it outlasts both steps
     await stage.settle()
@@ -320,10 +320,10 @@ async def meet_quorum(client: Any) -> None:
     stage = Stage(client)
     item = make_item(1, 40)
     outcome, outputs = await stage.request(item)
-    assert (outcome.verdict, list(outcome.missing)) == (Verdict.PARTIAL, ["b"])
+    assert (outcome.verdict, list(outcome.missing)) == (OutcomeKind.PARTIAL, ["b"])
     np.testing.assert_allclose(outputs[0], compute_expected(item, 0), rtol=1e-5)
     outcome, _ = await stage.request(item, min_members=2, timeout=0.2)
-    assert outcome.verdict is Verdict.TIMED_OUT
+    assert outcome.verdict is OutcomeKind.TIMED_OUT
 
 
 def test_a_quorum_covers_all_rows_of_an_item(run: Any, simulated: Any) -> None:
@@ -363,12 +363,12 @@ async def serve_batches(client: Any, log: str) -> None:
     for action in (Action.REJECT, Action.CRASH):
         others = [stage.check(make_item(value), make_item(-value), sign=-1) for value in range(2, 9)]
         (outcome, _), *_ = await asyncio.gather(stage.request(make_item(1, action=action)), *others)
-        assert (outcome.verdict, outcome.item) == (Verdict.BAD_ITEM, 0)
+        assert (outcome.verdict, outcome.item) == (OutcomeKind.BAD_ITEM, 0)
 
     for bad_item in (0, 4, 10):
         items = [make_item(value, action=Action.REJECT if value == bad_item else Action.NONE) for value in range(11)]
         outcome, _ = await stage.request(*items)
-        assert (outcome.verdict, outcome.item) == (Verdict.BAD_ITEM, bad_item)
+        assert (outcome.verdict, outcome.item) == (OutcomeKind.BAD_ITEM, bad_item)
 
     # A request that is cancelled while it waits for the worker is never preprocessed.
     calls = len(read_batch_sizes())
@@ -407,7 +407,7 @@ async def serve_merged_requests(client: Any) -> None:
     # A failure is counted once, for its own request.
     requests = [stage.request(make_item(value, action=Action.RAISE_IN_MERGE * (value == 2))) for value in range(4)]
     verdicts = [outcome.verdict for outcome, _ in await asyncio.gather(*requests)]
-    assert verdicts == [Verdict.COMPLETE, Verdict.COMPLETE, Verdict.TRANSFORM_FAILED, Verdict.COMPLETE]
+    assert verdicts == [OutcomeKind.COMPLETE, OutcomeKind.COMPLETE, OutcomeKind.TRANSFORM_FAILED, OutcomeKind.COMPLETE]
     assert stage.count("errors") == 1
 
     # One request's cancellation or timeout does not affect the others.
@@ -417,7 +417,7 @@ async def serve_merged_requests(client: Any) -> None:
         patient = asyncio.create_task(stage.request(make_item(3), timeout=60))
         await client.until(lambda: stage.count("rows") >= 9 + 4 + 4 + 3)
         stage.pipeline.cancel(cancelled)
-        assert (await late)[0].verdict is Verdict.TIMED_OUT
+        assert (await late)[0].verdict is OutcomeKind.TIMED_OUT
     assert (await patient)[1][0, :2].tolist() == [3, 4]
 
     for turns in range(40):  # cancel all in every phase
@@ -461,7 +461,7 @@ async def serve_slices(client: Any, log: str) -> None:
     for bad_item in (1500, 2048):
         rejected = make_item(0, action=Action.REJECT)
         outcome, _ = await stage.request(*items[:bad_item], rejected, *items[bad_item + 1 :])
-        assert (outcome.verdict, outcome.item) == (Verdict.BAD_ITEM, bad_item)
+        assert (outcome.verdict, outcome.item) == (OutcomeKind.BAD_ITEM, bad_item)
     await stage.settle()
 
 
@@ -541,7 +541,7 @@ async def copy_large_results(client: Any) -> None:
     await client.until(lambda: len(copies) == 2)
     may_copy.set()
 
-    assert (await future).verdict is Verdict.COMPLETE
+    assert (await future).verdict is OutcomeKind.COMPLETE
     (values,) = lease.output(0)
     np.testing.assert_allclose(values, stage.offset + np.arange(len(values)) / len(values), atol=1e-5)
     assert not cancelled.done()

@@ -10,7 +10,7 @@ import pytest
 
 from ensemble_runtime.server.combiner import Combiner, CombinerLock, InlineCombiner
 from ensemble_runtime.server.dispatch.batching import Batcher
-from ensemble_runtime.server.dispatch.port import RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import OutcomeKind, RequestOptions
 from ensemble_runtime.server.shm.arena import SERVICES, Arena
 from ensemble_runtime.server.shm.codes import READY
 from ensemble_runtime.server.shm.doorbells import Doorbells
@@ -34,7 +34,7 @@ class Harness:
         self.inline = [InlineCombiner.of(arena, doorbells, cell) for cell in range(MEMBERS)]
         for cell in range(MEMBERS):
             arena.state[cell] = READY
-        self.responses: list[tuple[Verdict, float]] = []
+        self.responses: list[tuple[OutcomeKind, float]] = []
 
     def recover(self) -> None:
         self.lock.acquire()
@@ -103,7 +103,7 @@ def test_last_member_notifies_gateway_without_waking_combiner(unfused: Harness) 
         assert not any(unfused.work(cell) for cell in (2, 0, 1))
         assert not rung(unfused.doorbells.combiner)
         unfused.loop.read()
-    assert unfused.responses == [(Verdict.COMPLETE, 1.0)] * 3
+    assert unfused.responses == [(OutcomeKind.COMPLETE, 1.0)] * 3
 
 
 @pytest.mark.parametrize("rows", [(2,), (1, 1)])
@@ -112,7 +112,7 @@ def test_larger_batches_are_left_to_combiner(unfused: Harness, rows: tuple[int, 
     assert all(unfused.work(cell) for cell in range(MEMBERS))
     unfused.wake_combiner()
     unfused.loop.read()
-    assert unfused.responses == [(Verdict.COMPLETE, 1.0)] * len(rows)
+    assert unfused.responses == [(OutcomeKind.COMPLETE, 1.0)] * len(rows)
 
 
 @pytest.mark.parametrize("step", ["at once", "before it publishes", "before it releases"])
@@ -130,7 +130,7 @@ def test_combiner_recovers_when_cell_dies_holding_lock(unfused: Harness, step: s
     requeue_in_flight(unfused.arena, unfused.doorbells, 2)
     unfused.wake_combiner()
     unfused.loop.read()
-    assert unfused.responses == [(Verdict.COMPLETE, 1.0)]
+    assert unfused.responses == [(OutcomeKind.COMPLETE, 1.0)]
 
 
 def test_supervisor_rings_gateway_when_cell_dies_before_ringing(unfused: Harness) -> None:
@@ -146,13 +146,13 @@ def test_supervisor_rings_gateway_when_cell_dies_before_ringing(unfused: Harness
     requeue_in_flight(unfused.arena, unfused.doorbells, 2)
     assert rung(unfused.doorbells.gateways[0])
     unfused.loop.read()
-    assert unfused.responses == [(Verdict.COMPLETE, 1.0)]
+    assert unfused.responses == [(OutcomeKind.COMPLETE, 1.0)]
 
 
 def test_timed_out_request_is_settled_by_combiner(unfused: Harness) -> None:
     unfused.submit(1)
     unfused.loop.advance(1000)
-    assert [verdict for verdict, _ in unfused.responses] == [Verdict.TIMED_OUT]
+    assert [verdict for verdict, _ in unfused.responses] == [OutcomeKind.TIMED_OUT]
     assert unfused.work(0), "the combiner must process the control message"
     unfused.wake_combiner()
     assert all(unfused.work(cell) for cell in (1, 2)), "only the combiner tracks closed requests"
@@ -183,7 +183,7 @@ def test_fused_group_completes_batches_inline(fused: Harness, requests: int) -> 
         assert not fused.work(0)
         assert not rung(fused.doorbells.combiner)
         fused.loop.read()
-    assert fused.responses == [(Verdict.COMPLETE, 1.0)] * 3 * requests
+    assert fused.responses == [(OutcomeKind.COMPLETE, 1.0)] * 3 * requests
 
 
 def test_fused_group_skips_reports_already_combined(fused: Harness) -> None:
@@ -193,7 +193,7 @@ def test_fused_group_skips_reports_already_combined(fused: Harness) -> None:
     fused.wake_combiner()
     assert fused.inline[0].combine(2)
     fused.loop.read()
-    assert fused.responses == [(Verdict.COMPLETE, 1.0)] * 2
+    assert fused.responses == [(OutcomeKind.COMPLETE, 1.0)] * 2
 
 
 def test_fused_group_leaves_multi_row_requests_to_combiner(fused: Harness) -> None:
@@ -201,7 +201,7 @@ def test_fused_group_leaves_multi_row_requests_to_combiner(fused: Harness) -> No
     assert fused.work(0)
     fused.wake_combiner()
     fused.loop.read()
-    assert fused.responses == [(Verdict.COMPLETE, 1.0)] * 3
+    assert fused.responses == [(OutcomeKind.COMPLETE, 1.0)] * 3
 
 
 def test_combiner_recovers_when_fused_cell_dies(fused: Harness) -> None:
@@ -214,4 +214,4 @@ def test_combiner_recovers_when_fused_cell_dies(fused: Harness) -> None:
     os.eventfd_write(fused.doorbells.combiner, 1)
     fused.wake_combiner()
     fused.loop.read()
-    assert fused.responses == [(Verdict.COMPLETE, 1.0)] * 3
+    assert fused.responses == [(OutcomeKind.COMPLETE, 1.0)] * 3

@@ -27,9 +27,9 @@ from ensemble_runtime.server.dispatch.port import (
     CascadeStatus,
     Health,
     InferenceOutcome,
+    OutcomeKind,
     OverloadedError,
     RequestOptions,
-    Verdict,
 )
 from ensemblectl.checking.tuning.cascade_tuning import CascadeTuner
 from ensemblectl.checking.tuning.configurations import MemberOption
@@ -90,7 +90,7 @@ class Members:
         asked = options.only or NAMES
         self.options.append(options)
         if self.fails in asked:
-            done(InferenceOutcome(Verdict.MEMBER_FAILED, {self.fails: "raised an error"}))
+            done(InferenceOutcome(OutcomeKind.MEMBER_FAILED, {self.fails: "raised an error"}))
             return
         for first, count in options.row_ranges or ((0, lease.rows),):
             rows = slice(first, first + count)

@@ -23,7 +23,7 @@ from ensemble_runtime.server.combiner import Combiner, CombinerLock, InlineCombi
 from ensemble_runtime.server.dispatch.batching import Batcher
 from ensemble_runtime.server.dispatch.cascade import arithmetic
 from ensemble_runtime.server.dispatch.cascade.pipeline import CascadePipeline
-from ensemble_runtime.server.dispatch.port import InferenceOutcome, OverloadedError, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OutcomeKind, OverloadedError, RequestOptions
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.codes import ARRIVED, CANCELLED, CODE, RAISED, READY, ROW_COUNT, SKIPPED, SLOT
 from ensemble_runtime.server.shm.doorbells import Doorbells, ring
@@ -292,7 +292,7 @@ def pass_deadline_without_b(scene: Scene) -> None:
 
 def assert_answered_without_b(request: Request) -> None:
     (outcome,) = request.outcomes
-    assert outcome.verdict is Verdict.PARTIAL
+    assert outcome.verdict is OutcomeKind.PARTIAL
     assert list(outcome.missing) == ["b"]
     np.testing.assert_allclose(request.lease.output(0), request.said[:, [0, 2]].mean(axis=1), atol=1e-6)
 
@@ -336,7 +336,7 @@ def test_fallback_without_rows_fails_at_timeout_with_reason() -> None:
         assert not request.outcomes
         scene.loop.advance(0.2)
         (outcome,) = request.outcomes
-        assert outcome.verdict is Verdict.TIMED_OUT
+        assert outcome.verdict is OutcomeKind.TIMED_OUT
         assert set(outcome.missing) == {"b", "c"}
         assert "queue was full" in outcome.missing["c"]
 
@@ -348,7 +348,7 @@ def test_request_with_quorum_waits_for_rows_only_until_deadline() -> None:
         scene.work(scene.cells[1])  # b fails on its first batch, and hangs before the others
         pass_deadline_without_b(scene)
         (outcome,) = request.outcomes
-        assert outcome.verdict is Verdict.PARTIAL
+        assert outcome.verdict is OutcomeKind.PARTIAL
         assert "queue was full" in outcome.missing["c"]
 
 

@@ -16,7 +16,7 @@ from ensemble_runtime.config import Cascade as Document
 from ensemble_runtime.config import Combination, Datatype, Rule, TensorSpec
 from ensemble_runtime.config.serving import Quorum
 from ensemble_runtime.server.dispatch.cascade.pipeline import CascadePipeline
-from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, OutcomeKind, RequestOptions
 
 NAMES = ("a", "b", "c", "d", "e")
 COLUMNS, CLASSES = 2, 3
@@ -97,9 +97,9 @@ class Members:
         if late:
             self.now += max(0.0, DEADLINE - options.age)
         if len(names) - len(missing) >= needed:
-            done(InferenceOutcome(Verdict.PARTIAL, missing))
+            done(InferenceOutcome(OutcomeKind.PARTIAL, missing))
         else:
-            done(InferenceOutcome(Verdict.TIMED_OUT if late else Verdict.MEMBER_FAILED, missing))
+            done(InferenceOutcome(OutcomeKind.TIMED_OUT if late else OutcomeKind.MEMBER_FAILED, missing))
 
     def release(self, lease: Rows) -> None:
         lease.released += 1

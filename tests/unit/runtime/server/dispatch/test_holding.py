@@ -9,7 +9,7 @@ import pytest
 from ensemble_runtime.models.engines.call_cost import CallCost
 from ensemble_runtime.server.dispatch.batching import Batcher
 from ensemble_runtime.server.dispatch.collector import MAX_WAIT_SECONDS, REFILL_SECONDS
-from ensemble_runtime.server.dispatch.port import RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import OutcomeKind, RequestOptions
 from ensemble_runtime.server.shm.arena import SERVICES
 from ensemble_runtime.server.shm.member_queue import QueueConsumer
 from support.stepped_pipeline import SteppedLoop, arena_of, make_config
@@ -29,7 +29,7 @@ class Gateway:
         self.loop = SteppedLoop()
         self.batcher = Batcher(arena, doorbells, self.loop)
         self.consumer = QueueConsumer(arena, 0)
-        self.verdicts: list[Verdict] = []
+        self.verdicts: list[OutcomeKind] = []
         self.first = self.submit()
 
     def submit(self, **options):
@@ -88,7 +88,7 @@ def test_held_request_times_out_and_is_queued_so_that_the_combiner_settles_it(ga
 
     gateway.loop.advance(0.02)
 
-    assert gateway.verdicts == [Verdict.TIMED_OUT]
+    assert gateway.verdicts == [OutcomeKind.TIMED_OUT]
     assert gateway.consumer.waiting() == 2
 
 

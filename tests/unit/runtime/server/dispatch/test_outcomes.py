@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from ensemble_runtime.server.dispatch.leases import RowLease, TensorViews, read_outcome
-from ensemble_runtime.server.dispatch.port import InferenceOutcome, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OutcomeKind
 from ensemble_runtime.server.gateway.protocol.encoder import outcome_error
 from ensemble_runtime.server.shm.arena import SERVICES
 from ensemble_runtime.server.shm.codes import ARRIVED, TIMED_OUT
@@ -20,7 +20,7 @@ def test_members_are_not_blamed_while_no_combiner_runs() -> None:
         arena.service_pids[SERVICES.index("combiner")] = os.getpid()
         late = read_outcome(arena, lease, TIMED_OUT)
         assert (
-            late == InferenceOutcome(Verdict.TIMED_OUT, {"b": "did not answer in time"})
+            late == InferenceOutcome(OutcomeKind.TIMED_OUT, {"b": "did not answer in time"})
             and outcome_error(late).status == 504
         )
         arena.service_pids[SERVICES.index("combiner")] = 0

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.server.dispatch.port import COMPLETE, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import COMPLETE, OutcomeKind, RequestOptions
 from ensemble_runtime.server.dispatch.transforms.leases import ItemFormat, ItemLease
 from ensemble_runtime.server.dispatch.transforms.record_scheduler import RecordScheduler
 from ensemble_runtime.server.dispatch.transforms.tasks import WorkerConnection
@@ -203,7 +203,7 @@ def test_started_task_of_a_dead_worker_runs_again_only_if_it_shared_a_call(share
 
     verdicts = [outcome.verdict for outcome in gateway.outcomes]
     assert len(verdicts) == CLIENTS
-    assert verdicts.count(Verdict.COMPLETE) == CLIENTS - failures
+    assert verdicts.count(OutcomeKind.COMPLETE) == CLIENTS - failures
 
 
 def test_request_gets_the_last_worker_only_after_a_result_and_while_it_is_alone():

@@ -16,7 +16,7 @@ import pytest
 
 from ensemble_runtime.server.combiner import Combiner
 from ensemble_runtime.server.dispatch.batching import Batcher
-from ensemble_runtime.server.dispatch.port import InferenceOutcome, OverloadedError, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import InferenceOutcome, OutcomeKind, OverloadedError, RequestOptions
 from ensemble_runtime.server.dispatch.stacking import add_stacking
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.codes import ARRIVED, CODE, FIRST_ROW, RAISED, READY, ROW_COUNT
@@ -99,7 +99,7 @@ class Scene:
             self.loop.read()
 
     def check_and_release(self, request: Request) -> None:
-        assert [outcome.verdict for outcome in request.outcomes] == [Verdict.COMPLETE]
+        assert [outcome.verdict for outcome in request.outcomes] == [OutcomeKind.COMPLETE]
         np.testing.assert_array_equal(request.lease.output(0), 3 * request.x)
         self.stack.release(request.lease)
 

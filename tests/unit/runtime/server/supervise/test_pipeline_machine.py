@@ -21,7 +21,13 @@ from ensemble_runtime.models.combine.disagreement import disagreement
 from ensemble_runtime.server.combiner import Combiner, CombinerLock, InlineCombiner, gateways_with_unread_completions
 from ensemble_runtime.server.dispatch.batching import Batcher
 from ensemble_runtime.server.dispatch.leases import RowLease
-from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, OverloadedError, RequestOptions, Verdict
+from ensemble_runtime.server.dispatch.port import (
+    COMPLETE,
+    InferenceOutcome,
+    OutcomeKind,
+    OverloadedError,
+    RequestOptions,
+)
 from ensemble_runtime.server.shm.arena import gateway_roles
 from ensemble_runtime.server.shm.codes import (
     ARRIVED,
@@ -447,17 +453,17 @@ class Pipeline(RuleBasedStateMachine):
         alive = [m for m in self.combined if not request.failed[m]]
         used = [m for m in self.combined if m not in missing]
         match outcome.verdict:
-            case Verdict.COMPLETE:
+            case OutcomeKind.COMPLETE:
                 assert not missing and all(request.complete(m) for m in self.combined)
-            case Verdict.PARTIAL:
+            case OutcomeKind.PARTIAL:
                 assert request.needed <= len(used) < len(self.combined)
                 assert all(request.complete(m) for m in used)
                 overdue = self.loops[request.gateway].time() >= request.quorum_at
                 assert overdue or all(request.failed[m] for m in missing), "left before its deadline"
-            case Verdict.MEMBER_FAILED:
+            case OutcomeKind.MEMBER_FAILED:
                 assert len(alive) < request.needed
                 assert missing and all(request.failed[m] for m in missing)
-            case Verdict.TIMED_OUT:
+            case OutcomeKind.TIMED_OUT:
                 assert self.loops[request.gateway].time() >= request.times_out_at
                 assert outcome.missing and missing >= {m for m in self.combined if not request.complete(m)}
         self.check_numbers(request)
@@ -672,7 +678,7 @@ def test_request_in_flight_during_two_crashes_fails(play: Callable[..., Pipeline
         pipeline.alive[B] = False
         pipeline.reap(B)
     listen(pipeline)
-    assert request.outcomes == [InferenceOutcome(Verdict.MEMBER_FAILED, {"b": "died or hung on this request"})]
+    assert request.outcomes == [InferenceOutcome(OutcomeKind.MEMBER_FAILED, {"b": "died or hung on this request"})]
     assert not pipeline.cells[B].consumer.waiting()
 
 
@@ -688,7 +694,7 @@ def test_request_without_possible_quorum_fails_at_once(play: Callable[..., Pipel
     pipeline.in_flight[B] = None
     ring(pipeline.doorbells.combiner)
     listen(pipeline)
-    assert request.outcomes == [InferenceOutcome(Verdict.MEMBER_FAILED, {"b": "returned NaN or infinity"})]
+    assert request.outcomes == [InferenceOutcome(OutcomeKind.MEMBER_FAILED, {"b": "returned NaN or infinity"})]
 
 
 def test_report_is_processed_if_cell_dies_before_ringing(play: Callable[..., Pipeline]) -> None:
@@ -704,7 +710,7 @@ def test_report_is_processed_if_cell_dies_before_ringing(play: Callable[..., Pip
     pipeline.alive[B] = False
     pipeline.reap(B)
     listen(pipeline)
-    assert [outcome.verdict for outcome in request.outcomes] == [Verdict.COMPLETE]
+    assert [outcome.verdict for outcome in request.outcomes] == [OutcomeKind.COMPLETE]
 
 
 def test_deadline_survives_combiner_restart(play: Callable[..., Pipeline]) -> None:
@@ -717,7 +723,7 @@ def test_deadline_survives_combiner_restart(play: Callable[..., Pipeline]) -> No
     answer(pipeline, "b")
     pipeline.let_time_pass(1.5)
     listen(pipeline)
-    assert request.outcomes == [InferenceOutcome(Verdict.PARTIAL, {"c": "did not answer in time"})]
+    assert request.outcomes == [InferenceOutcome(OutcomeKind.PARTIAL, {"c": "did not answer in time"})]
     assert pipeline.arena.requests.flags[request.lease.slot] & CANCELLED, "it is not to be started any more"
 
 
@@ -729,7 +735,7 @@ def test_deadline_expired_on_arrival_applies_at_once(play: Callable[..., Pipelin
     answer(pipeline, "a")
     assert not request.outcomes
     answer(pipeline, "b")
-    assert request.outcomes == [InferenceOutcome(Verdict.PARTIAL, {"c": "did not answer in time"})]
+    assert request.outcomes == [InferenceOutcome(OutcomeKind.PARTIAL, {"c": "did not answer in time"})]
 
 
 def test_partial_output_is_unchanged_by_combiner_restart_and_late_reports(
@@ -742,7 +748,7 @@ def test_partial_output_is_unchanged_by_combiner_restart_and_late_reports(
     pipeline.let_time_pass(2.5)
     listen(pipeline)
     pipeline.combiner_dies()
-    assert request.outcomes[0].verdict is Verdict.PARTIAL
+    assert request.outcomes[0].verdict is OutcomeKind.PARTIAL
     entries = pipeline.in_flight[C]
     assert entries is not None
     pipeline.arena.requests.flags[request.lease.slot] &= ~np.uint32(CANCELLED)  # it had started before the cancellation
@@ -796,7 +802,7 @@ def test_accumulated_rows_of_cancelled_request_are_discarded(play: Callable[...,
     again = ask(pipeline)
     assert again.lease.base == request.lease.base
     answer(pipeline, "a", "b", "c")
-    assert [outcome.verdict for outcome in again.outcomes] == [Verdict.COMPLETE]
+    assert [outcome.verdict for outcome in again.outcomes] == [OutcomeKind.COMPLETE]
 
 
 def test_members_whose_rows_have_another_shape_are_outvoted(play: Callable[..., Pipeline]) -> None:
@@ -810,7 +816,7 @@ def test_members_whose_rows_have_another_shape_are_outvoted(play: Callable[..., 
     listen(pipeline)
     assert not request.outcomes, "there are no two that agree"
     answer(pipeline, "c")
-    assert request.outcomes == [InferenceOutcome(Verdict.PARTIAL, {"a": "returned a wrong shape"})]
+    assert request.outcomes == [InferenceOutcome(OutcomeKind.PARTIAL, {"a": "returned a wrong shape"})]
 
 
 def test_late_cancellation_does_not_end_the_next_request(play: Callable[..., Pipeline]) -> None:
