@@ -46,7 +46,9 @@ def test_optional_download_is_used_only_by_test_files_that_show_it(name: str, us
     users = 0
     for path in TESTS.rglob("*.py"):
         is_exempt = (
-            path.relative_to(TESTS).as_posix().startswith((owner, "support/downloads.py", "unit/test_downloads"))
+            path.relative_to(TESTS)
+            .as_posix()
+            .startswith((owner, "support/downloads.py", "unit/repository/test_downloads"))
         )
         source = path.read_text()
         if not is_exempt and re.search(use, source):
