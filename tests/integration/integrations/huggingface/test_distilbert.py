@@ -36,7 +36,7 @@ def predict_with_transformers(folder: Path) -> np.ndarray:
 
 
 @pytest.mark.extended
-@pytest.mark.readme("docs/recipes/hugging-face.md")
+@pytest.mark.readme("docs/lifecycle/import/text.md")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("engine", [OPENVINO, pytest.param("onnx.cpu.attention", marks=pytest.mark.slow)])
 def test_served_probabilities_match_transformers(

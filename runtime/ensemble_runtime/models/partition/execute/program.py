@@ -237,12 +237,22 @@ def _build_run(
     inside = sorted(own | _internal_views(graph, own, view_operators, needs), key=graph.positions.__getitem__)
     operators = [graph.by_name[name] for name in inside]
     made = {output for operator in operators for output in operator.outputs}
-    outputs = [y for x in operators if x.name in own for y in x.outputs]
+    read = [name for operator in operators for name in operator.inputs]
+    inputs = dict.fromkeys(name for name in read if name not in made)
+
+    outputs = []
+    for operator in operators:
+        if operator.name not in own:
+            continue
+        for name in operator.outputs:
+            is_read_elsewhere = not own.issuperset(graph.readers.get(name, ()))
+            if name in graph.outputs or is_read_elsewhere:
+                outputs.append(name)
     return OperatorRun(
         device=placement.device[group[0]],
         operators=tuple(inside),
-        inputs=tuple(dict.fromkeys(x for operator in operators for x in operator.inputs if x not in made)),
-        outputs=tuple(y for y in outputs if y in graph.outputs or not own.issuperset(graph.readers.get(y, ()))),
+        inputs=tuple(inputs),
+        outputs=tuple(outputs),
     )
 
 
