@@ -310,8 +310,10 @@ def test_ui_sends_a_file_unchanged_beside_the_columns(url: str, tmp_path: Path) 
     with Browser(find_chromium(), tmp_path) as browser:
         browser.open(f"{url}/")
         browser.shows("✓ ready", "title Text")
-        browser.choose("#input0", photo)
-        browser.run("document.querySelector('#input4 textarea').value = ''")
+        browser.choose("input[aria-label=photo]", photo)
+        browser.type("textarea[name=day]", "2024-01-31")
+        browser.type("textarea[name=body]", "some text")
+        browser.run("""document.querySelector('select[aria-label="The type of title"]').value = 'null'""")
         browser.run("document.querySelector('button.main').click()")
         answer = browser.shows("Response time", where="#answer")
     assert str(zlib.crc32(photo.read_bytes())) in answer

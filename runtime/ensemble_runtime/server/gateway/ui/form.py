@@ -56,7 +56,9 @@ class _Key(NamedTuple):
 def describe_record(config: RuntimeConfig) -> dict[str, Any]:
     """Return the keys of a record. They are None for an ensemble whose clients send tensors."""
     inputs = config.request_signature.inputs
-    is_table = all(map(has_named_columns, inputs)) and len(_list_key_names(inputs)) <= _MAX_KEYS
+    takes_pixels = len(inputs[0].shape) == 3  # only the form for tensors loads an image into such an input
+    has_columns = any(map(has_named_columns, inputs))
+    is_table = has_columns and not takes_pixels and len(_list_key_names(inputs)) <= _MAX_KEYS
     if not is_table and name_record_results(config) is None:
         return {"keys": None}
 
