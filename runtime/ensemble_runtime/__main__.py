@@ -20,9 +20,9 @@ from pydantic_core import to_jsonable_python
 from ensemble_runtime.commands.base import CACHE, Command, parse_request
 from ensemble_runtime.commands.table import BUILT_IN_COMMANDS, PLUGIN_COMMANDS
 from ensemble_runtime.errors import EnsembleError, ManifestError
+from ensemble_runtime.util import termination_message as report
 from ensemble_runtime.util.logs import log_to_stderr
 from ensemble_runtime.util.optional_dependencies import install_hint, reduce_garbage_collection
-from ensemble_runtime.util.processes import termination_message as report
 from ensemble_runtime.util.processes.thread_defaults import set_thread_defaults
 from ensemble_runtime.util.trust import trust_private_authorities
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ensemble_runtime.util.processes.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 from support.testbed.client import ApiError, Manifest
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import A100, Operator, Space, digest, ensemble

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ensemble_runtime.util.processes.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 from support.testbed.client import Manifest
 from support.testbed.kwok import Kwok, device_class, node, resource_slice
 from support.testbed.operating import A100, ENSEMBLES, Operator, Space, digest, profile

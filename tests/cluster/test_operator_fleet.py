@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from ensemble_runtime.errors import DeviceUnavailableError
-from ensemble_runtime.util.processes.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 from support.testbed.client import Manifest
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import A100, Space, digest, is_ready

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from ensemble_operator.manifests.objects import make_profiling_name
-from ensemble_runtime.util.processes.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 from support.testbed.client import Manifest
 from support.testbed.controlplane import ControlPlane
 from support.testbed.kwok import Kwok, gpu_node

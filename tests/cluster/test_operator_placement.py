@@ -9,7 +9,7 @@ import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_runtime.util.processes.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 from ensemblectl.running.score.job import JobOptions, build_scoring_job
 from support.testbed.client import ApiError, Manifest
 from support.testbed.kwok import Kwok, gpu_node, node

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ensemble_runtime.util.processes.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 from support.testbed.autoscaler import Autoscaler, Group
 from support.testbed.kwok import Kwok, gpu_node, node, resource_slice
 from support.testbed.operating import A100, Operator, Space, digest

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from ensemble_runtime.util.processes.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import ENSEMBLES, Operator, Space
 from support.testbed.processes import wait_for

@@ -35,7 +35,7 @@ from ensemble_operator.profiles.table import dump_known_point, parse_layers, par
 from ensemble_runtime.config import DeviceKind, Member, ModelSource, TensorSpec
 from ensemble_runtime.config.capacity.sizes import GPU_CELL_BYTES
 from ensemble_runtime.config.combining.rules import rule_traits
-from ensemble_runtime.util.processes.termination_message import unpack
+from ensemble_runtime.util.termination_message import unpack
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from ensemble_runtime.commands.messages.profiles import MemberRecord, ProfilingP
 from ensemble_runtime.config import Member
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
 from ensemble_runtime.models.devices import discovery
-from ensemble_runtime.util.processes import termination_message as report
+from ensemble_runtime.util import termination_message as report
 
 PROGRESS_SECONDS = 1.0
 """Interval between the progress records of `fetch`."""

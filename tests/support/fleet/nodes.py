@@ -8,7 +8,7 @@ from datetime import datetime
 
 from ensemble_operator.inventory.node import parse_quantity
 from ensemble_operator.manifests import labels
-from ensemble_runtime.util.processes.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 from support.fleet.hardware import BATCH_SIZE, GPU, Failure, Machine, Model
 from support.sample_objects import Body
 from support.simulated_cluster import SUCCEEDED, ApiServer, get_image, get_key, is_available, is_live, is_preflight_pod

@@ -20,7 +20,7 @@ from ensemble_operator.manifests.objects import make_profiling_name
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.util.processes.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 
 IMAGES = PodSettings("runtime:onnx", "runtime:full")
 DIGEST, URI = "a" * 64, "https://m/a.onnx"

@@ -12,7 +12,7 @@ from ensemble_operator.controller.metrics import Metrics
 from ensemble_operator.controller.reconciler import Reconciler
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.controller.status.conditions import RuntimeStats
-from ensemble_runtime.util.processes.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 from support.memory_cluster import Cluster, InProcessScheduler
 
 A100 = "NVIDIA-A100-SXM4-40GB"

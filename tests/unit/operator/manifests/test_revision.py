@@ -18,7 +18,7 @@ from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import Member
-from ensemble_runtime.util.processes.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 from support.sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan
 
 PLAN = make_plan([cpu("cpu0")], {("cpu0", m): 8 for m in DIGESTS})

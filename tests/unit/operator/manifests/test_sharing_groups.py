@@ -23,7 +23,7 @@ from ensemble_operator.profiles.table import build_table, parse_model_profiles
 from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig
 from ensemble_runtime.config.fusion import MAX_LAYERS
 from ensemble_runtime.server.supervise.updates import _estimate_load_bytes
-from ensemble_runtime.util.processes.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 from ensemblectl.running.local.profile_store import ProfileStore
 from ensemblectl.util.reports.plan_tables import render_plan
 

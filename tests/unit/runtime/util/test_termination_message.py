@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ensemble_runtime.util.processes.termination_message import MAX_BYTES, format_reason, pack, unpack, write_message
+from ensemble_runtime.util.termination_message import MAX_BYTES, format_reason, pack, unpack, write_message
 
 RECORD = {"digest": "a" * 64, "deviceType": "NVIDIA-A100-SXM4-40GB", "precision": "FP32", "baselineBytes": 10**9}
 

@@ -20,7 +20,7 @@ from ensemble_runtime.config import Device, Member, ModelSource
 from ensemble_runtime.data.storage.cache import fetch
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.models.devices.discovery import discover
-from ensemble_runtime.util.processes.termination_message import unpack
+from ensemble_runtime.util.termination_message import unpack
 
 MIB = 2**20
 COMMAND = [sys.executable, "-m", "ensemble_runtime", "--log-level", "WARNING"]

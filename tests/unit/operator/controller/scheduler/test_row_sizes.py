@@ -16,7 +16,7 @@ from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS, PROFILE
 from ensemble_operator.controller.profiling import ProfilingManager, ProfilingRequest
 from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.controller.scheduler.profiles import model_profile_name
-from ensemble_runtime.util.processes.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 from support.sample_objects import A100, IMAGES, Body, cluster_state, ensemble, node, profile
 
 SHORT, LONG = 16, 512
