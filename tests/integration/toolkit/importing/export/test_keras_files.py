@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import numpy as np
@@ -10,10 +9,18 @@ import pytest
 
 from ensemble_runtime.errors import EnsembleError
 
-os.environ["KERAS_BACKEND"] = "torch"
-keras = pytest.importorskip("keras")
+# `save` stores this variable if it is set, so it must not reach the tests of other files.
+with pytest.MonkeyPatch.context() as patch:
+    patch.setenv("KERAS_BACKEND", "torch")
+    keras = pytest.importorskip("keras")
 layers = keras.layers
 RANDOM = np.random.default_rng(0)
+
+
+@pytest.fixture(autouse=True)
+def keras_backend(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An export in this process sets the variable too, and this removes it afterwards."""
+    monkeypatch.setenv("KERAS_BACKEND", "torch")
 
 
 def dense():
