@@ -22,11 +22,16 @@ from ensemble_operator.controller.scheduler.tenant_policy import TenantPolicy
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.revision import RUNTIME_ANNOTATION
-from ensemble_runtime.config.rollouts.analysis import AnalysisSums, Share
-from ensemble_runtime.config.rollouts.updates import Update, UpdatePhase, UpdateState
 from support.memory_cluster import InProcessScheduler
 from support.sample_objects import Body, ensemble, node, profile
 from support.testbed.kwok import resource_slice
+
+try:
+    from ensemble_runtime.config.rollouts.analysis import AnalysisSums, Share
+    from ensemble_runtime.config.rollouts.updates import Update, UpdatePhase, UpdateState
+except ModuleNotFoundError:  # the fleet simulation also runs on the source of earlier releases
+    from ensemble_runtime.config.analysis import AnalysisSums, Share
+    from ensemble_runtime.config.updates import Update, UpdatePhase, UpdateState
 
 GOOD, OTHER, UNPROFILED, TOO_LARGE, CRASHING = (letter * 64 for letter in "abcde")
 """Model digests. Pods with the last one never become ready."""
