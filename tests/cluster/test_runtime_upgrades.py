@@ -66,7 +66,7 @@ class Installation:
         settings = {
             entry["name"].removeprefix("ENSEMBLES_").lower(): entry.get("value", "") for entry in container["env"]
         }
-        settings |= {"liveness_port": 0, "metrics_port": 0, "runtime_platforms": "linux/amd64"}
+        settings |= {"liveness_port": 0, "metrics_port": 0, "webhook_port": 0, "runtime_platforms": "linux/amd64"}
         self.monkeypatch.setenv("PYTHONPATH", f"{source / 'operator'}:{source / 'runtime'}")
         with Operator(plane, token=plane.service_account(self.space.namespace, "ensembles"), **settings) as operator:
             yield
