@@ -83,3 +83,14 @@ def test_library_shows_only_warnings_and_imports_no_command() -> None:
     )
     run = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60)
     assert (run.stdout, run.stderr) == ("set()\n", "a warning\n")
+
+
+@pytest.mark.lengthy
+def test_save_imports_no_training_library() -> None:
+    """The extra `notebook` installs none of them."""
+    script = (
+        "import sys, ensemblectl.saving.api\n"
+        "print({'torch', 'sklearn', 'xgboost', 'lightgbm', 'catboost'} & set(sys.modules))"
+    )
+    run = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120)
+    assert (run.stdout, run.stderr) == ("set()\n", "")

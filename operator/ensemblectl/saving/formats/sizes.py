@@ -13,7 +13,6 @@ from typing import Any
 from ensemble_runtime.programs.functions.pickled.member import predict_rows
 from ensemble_runtime.programs.transforms.base import Tensors
 from ensemblectl.importing.authoring.dimensions import MAX_CHECKED_BYTES, MAX_CHECKED_ROWS, Axis, Dimension
-from ensemblectl.importing.authoring.guards import Guards
 from ensemblectl.saving.formats.stored import Example, MemberTask, UnsuitableError
 
 _SHORT_LENGTH = 3
@@ -75,6 +74,8 @@ def add_guard_examples(task: MemberTask, program: Any) -> MemberTask:
     Raises:
         UnsuitableError: Such an example is too large or too slow to run.
     """
+    from ensemblectl.importing.authoring.guards import Guards  # it imports torch, which `save` must not need
+
     guards = Guards(program, [spec.name for spec in task.inputs])
     row = {name: values[:1] for name, values in task.examples[0].inputs.items()}
 
