@@ -77,7 +77,13 @@ def test_version_in_the_file_stops_the_push_before_the_upload(tmp_path: Path, mo
 
     with pytest.raises(ModelInvalidError, match=rf"members\[0\].*1\.5\.2.*{IMAGE_SKLEARN}.*--build-image"):
         push.push_ensemble(
-            tmp_path / "ensemble.yaml", "s3://a", ImageOptions(), secret=None, dry_run=False, discards_writes=False
+            tmp_path / "ensemble.yaml",
+            "s3://a",
+            ImageOptions(),
+            secret=None,
+            dry_run=False,
+            discards_writes=False,
+            write=print,
         )
 
 
