@@ -59,7 +59,11 @@ class TrainingVersions:
 
     def list_limits(self) -> list[str]:
         """Return the upper bounds that the required libraries need."""
-        return [limit for name, version, limit in _UNDECLARED_LIMITS if self.is_older(name, version)]
+        limits = [limit for name, version, limit in _UNDECLARED_LIMITS if self.is_older(name, version)]
+        has_numpy_1 = "numpy<2" in limits or self.is_older("numpy", "2")
+        if has_numpy_1 and "pyarrow" not in self.required:
+            limits.append("pyarrow<21")  # the newest releases need NumPy 2 without declaring it
+        return limits
 
     def is_older(self, name: str, version: str) -> bool:
         """Return whether a library is required in a version before this one."""
