@@ -1,6 +1,6 @@
 """Command output: results go to stdout as a table, JSON or YAML; messages and progress go to stderr.
 
-Stdout is often piped into a file or another program, so it holds nothing but the result. Where stderr is no terminal, a
+Stdout is often piped into a file or another program, so it holds nothing but the result. If stderr is not a terminal, a
 long step writes log lines instead of a progress bar.
 """
 

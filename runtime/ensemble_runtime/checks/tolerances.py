@@ -20,7 +20,7 @@ class Tolerance:
     outlier_share: float = 0.0
     """The fraction of rows that may differ by more. With few bits, a row near a decision boundary can be far off."""
     absolute: float = 0.0
-    """What `are_values_close` allows in addition. The other comparators measure a scale instead."""
+    """The further difference that `are_values_close` allows. The other comparators measure a scale instead."""
 
     def count_allowed_outliers(self, rows: int) -> int:
         """Return how many of these rows may differ by more than `relative`."""

@@ -65,7 +65,7 @@ def verify(
     ] = 1000,
     tolerance: Annotated[
         float | None,
-        typer.Option(min=0, max=1, help="The largest difference that is no mismatch. Default: by precision."),
+        typer.Option(min=0, max=1, help="The largest difference that still matches. Default: by precision."),
     ] = None,
     labels: Annotated[
         str | None,

@@ -29,7 +29,7 @@ _INSTALLED_FOLDERS = [folder for folder in sys.path if folder.endswith(("-packag
 
 @dataclass(frozen=True)
 class Isolation:
-    """What the checks of a saved folder may see."""
+    """The access that the checks of a saved folder have."""
 
     environment: Mapping[str, str]
     hidden: Sequence[Path]

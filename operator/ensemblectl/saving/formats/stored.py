@@ -1,6 +1,6 @@
-"""What the writers of all formats share: their task, their result, and the causes of their failures.
+"""The task, the result and the causes of failure, which the writers of all formats share.
 
-A format that cannot hold a model is no error, because the next one is tried. The report then needs a short cause, with
+A format that cannot hold a model is not an error: the next one is tried. The report then needs a short cause, with
 the line of the user's code at which an export has failed.
 """
 

@@ -1,1 +1,1 @@
-"""What a configuration needs of a machine: shared memory, batch sizes, shards and a supported GPU."""
+"""The resources that a configuration needs: shared memory, batch sizes, shards and a supported GPU."""

@@ -1,1 +1,1 @@
-"""How the members' outputs become one: the rule and its traits, cascades and stacking."""
+"""The settings that combine the members' outputs: the rule and its traits, cascades and stacking."""

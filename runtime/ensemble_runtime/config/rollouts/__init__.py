@@ -1,1 +1,1 @@
-"""What changes while a server runs: in-place updates, their analysis, and the decisions that pods share."""
+"""The changes to a running server: in-place updates, their analysis, and the decisions that pods share."""

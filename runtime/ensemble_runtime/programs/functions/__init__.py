@@ -6,7 +6,7 @@
               rows for the members, or else the original models
 
 The code gets a JSON record as it was sent (`inputs`), and its client gets the result as it was returned (`results`).
-Tensors are an adapter for the clients that need one, and the way in which members get their rows (`tensors`, and
+Tensors are an adapter for the clients that need one, and the format of the members' rows (`tensors`, and
 `serialization` for any other value). A `layout` records how each value maps to tensors. The sample of `save` has chosen
 it, so it never limits a JSON request: the user's models compute what the rows cannot hold.
 

@@ -36,7 +36,7 @@ _REFRESH_SECONDS = 0.5
 
 @dataclass(frozen=True, slots=True)
 class CollectionLimits:
-    """How many requests share a batch, and how long they wait for that."""
+    """The limits on the number of requests in a batch, and on their wait for it."""
 
     large_batch_rows: int
     """A batch with this many rows has spread its fixed costs. It neither waits nor holds other requests back."""

@@ -1,6 +1,6 @@
 """Schedules the items of a gateway's requests on its transform workers.
 
-A worker holds the items of several clients, so nobody knows which one has crashed it. Each runs again with a worker to
+A worker holds the items of several clients, so a crash does not identify its item. Each runs again with a worker to
 itself, and is rejected only if it crashes that one too.
 """
 
