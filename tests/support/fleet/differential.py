@@ -158,11 +158,10 @@ class _Side:
         result = self._wait(step.spec, step.restart_round)
         return replace(result, is_blocked=self.cluster.has_timed_out, drained_pods=drained_pods, could_move=could_move)
 
-    def recover(self, spec: Spec, *, may_start_down: bool = False) -> Result:
-        """Remove the obstacles, and let the autoscaler remove nodes once the workload has this spec.
-
-        With `may_start_down`, the time until its first endpoint is no gap.
-        """
+    def recover(self, spec: Spec) -> Result:
+        """Remove the obstacles, and let the autoscaler remove nodes once the workload has this spec."""
+        # A gap that is still open belongs to the result of the step that has opened it.
+        may_start_down = not self.list_endpoints()
         self.cluster.remove_other_teams()
         for node in self.cluster.list_nodes():
             self.fleet.set_device_plugin(node, is_down=False)
@@ -334,9 +333,7 @@ def compare_with_deployment(fleet: Fleet, seed: int, log: Callable[[str], None])
         if all(result.is_updated for result in results):
             spec = step.spec
         log(f"{fleet.api.seconds:6g} s: {results}")
-        # An eviction must end even if no replacement can start. The Deployment then serves only because it blocks it.
-        may_start_down = results[1].is_blocked and results[0].endpoints == 0
-        recovered = ours.recover(spec, may_start_down=may_start_down), theirs.recover(spec)
+        recovered = ours.recover(spec), theirs.recover(spec)
         has_undone_update = results[0].is_updated and not results[1].is_updated
         violated += _compare(*recovered, may_trade_gap=False) if not has_undone_update else ()
         nodes = len(ours.fleet.nodes.machines), len(theirs.fleet.nodes.machines)

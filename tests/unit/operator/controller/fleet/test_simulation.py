@@ -30,7 +30,20 @@ GPU_FAULTS = {
 }
 """By seed, what that release violates on GPU nodes."""
 DIFFERENTIAL_SEEDS = sorted(
-    {*range(FIRST_SEED, FIRST_SEED + 6), *PLAIN_SEEDS, *GPU_FAULTS, 1042, 1050, 5003, 6077, 6126, 7133, 92202, 92398}
+    {
+        *range(FIRST_SEED, FIRST_SEED + 6),
+        *PLAIN_SEEDS,
+        *GPU_FAULTS,
+        1042,
+        1050,
+        5003,
+        6077,
+        6126,
+        7133,
+        92202,
+        92398,
+        124163,
+    }
 )
 """The numbered ones have found faults too."""
 PREEMPTION_HISTORY = """
