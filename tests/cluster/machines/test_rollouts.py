@@ -72,7 +72,8 @@ def test_a_change_that_cannot_start_is_rolled_back_under_load_without_a_failed_r
     with ensemble.load() as load:
         ensemble.apply(members=broken)
         wait_for(lambda: len(ensemble.pods()) == 2, "the new beside the old", 60)
-        wait_for(lambda: "404" in str([pod["status"] for pod in ensemble.pods()]), "the new has said why", 120)
+        cause = "the server returned 404"  # the number alone also occurs in IDs and digests
+        wait_for(lambda: cause in str([pod["status"] for pod in ensemble.pods()]), "the new has said why", 120)
         ensemble.apply(rollout={"progressTimeoutSeconds": 1})  # not earlier: the time to report depends on the machine
         wait_for(lambda: reason(ensemble, "Degraded") == "RolledBack", "it is given up", 120)
         wait_for(lambda: reason(ensemble, "Progressing") == "RolledBack", "all is as it was", 60)
@@ -80,7 +81,7 @@ def test_a_change_that_cannot_start_is_rolled_back_under_load_without_a_failed_r
     assert not load.failures, load.summary()
     assert ensemble.containers() == before, "what served was never touched"
     _, _, message = ensemble.space.condition(ensemble.name, "Degraded")
-    assert "was not ready within 1 s" in message and "404" in message
+    assert "was not ready within 1 s" in message and cause in message
     assert ("Warning", "RolledBack") in {(event["type"], event["reason"]) for event in ensemble.space.events()}
 
 
