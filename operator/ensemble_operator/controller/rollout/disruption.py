@@ -9,8 +9,9 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 
-from ensemble_operator.controller.kube.records import ManagedPod
+from ensemble_operator.controller.kube.records import ManagedPod, is_gated
 from ensemble_operator.controller.rollout.strategy import DesiredPodSet, RolloutStep, RunningPod
+from ensemble_operator.controller.rollout.surge import compute_patience
 from ensemble_operator.manifests.objects import Object, Owner
 from ensemble_operator.manifests.services import build_disruption_budget
 
@@ -59,7 +60,10 @@ def find_evacuation_deadline(
         is_replacement = any(pod.replica == pod_set.replica and pod.name not in pod_set.pods for pod in draining)
         if not is_replacement:
             continue
-        ages = [pods[name].compute_age(now) for name in pod_set.pods if name in pods]
-        if ages or pod_set.pods[0] in step.create:
-            seconds.append(timeout - max(ages, default=0.0))
+        created = [pods[name] for name in pod_set.pods if name in pods]
+        if created or pod_set.pods[0] in step.create:
+            # A queue may have no quota for the replacement until the evicted pod frees its own.
+            limit = compute_patience(timeout) if any(map(is_gated, created)) else timeout
+            age = max((pod.compute_age(now) for pod in created), default=0.0)
+            seconds.append(limit - age)
     return min((left for left in seconds if left > 0), default=None)

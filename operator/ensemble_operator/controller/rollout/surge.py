@@ -20,7 +20,6 @@ from ensemble_operator.controller.rollout.strategy import DesiredPodSet, Running
 from ensemble_operator.inventory.unpinned import is_unpinned, is_unscheduled
 
 _PATIENCE_SECONDS = 300.0
-"""The wait for a node or a queue. It takes at most a third of the deadline, so that the update can still complete."""
 
 
 @dataclass(slots=True)
@@ -35,6 +34,11 @@ class Surges:
     """The pods that a quota is likely to reject, and whose predecessors stay."""
     lacks_capacity: bool = False
     """Whether kube-scheduler, a queue or a quota holds one of them."""
+
+
+def compute_patience(timeout: float) -> float:
+    """Return the wait for a node or a queue. It leaves most of the progress deadline for the start of the pod."""
+    return min(_PATIENCE_SECONDS, timeout / 3)
 
 
 def allows_gap(spec: EnsembleSpec) -> bool:
@@ -99,7 +103,7 @@ def resolve_surges(
     now: datetime,
 ) -> Surges:
     """Decide for each new pod whether its predecessor is in its way."""
-    patience = min(_PATIENCE_SECONDS, spec.rollout.progress_timeout_seconds / 3)
+    patience = compute_patience(spec.rollout.progress_timeout_seconds)
     surges = Surges()
     for pod_set in wanted:
         successor = _find_successor(pod_set, running, pods, placement)

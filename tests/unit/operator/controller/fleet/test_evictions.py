@@ -96,6 +96,18 @@ def test_eviction_proceeds_if_no_replacement_can_start(fleet, obstacle):
     assert fleet.admits_eviction(pod)
 
 
+def test_eviction_waits_five_minutes_for_a_replacement_in_a_queue(fleet):
+    cluster, _ = serve(fleet, kind="CPU")
+    cluster.queue_millis = fleet.sum_requests("model", "cpu")
+
+    cluster.drain("home-0")
+    assert is_served_throughout(fleet, 280)
+
+    fleet.run(140, round_seconds=10)
+    assert cluster.is_at_rest
+    assert fleet.list_serving_nodes("model") == ["home-1"]
+
+
 def test_budget_waits_for_a_pending_replica_only_until_the_deadline(fleet):
     cluster, _ = serve(fleet, nodes=1, kind="CPU", replicas=3, rollout={"progressTimeoutSeconds": 200})
 
