@@ -97,7 +97,8 @@ def test_logits_beyond_fp16_give_an_error_and_no_mask(imported: Imported, tmp_pa
 
     with serve(manifest) as server:
         status, body = post_scan(server.url, (provide_trained("2d").images / "scan_0_0000.nii.gz").read_bytes())
-    assert status == 500 and b"too large" in body, body
+    assert status == 500 and b"a transform failed" in body, body
+    assert "NaN or too large" in manifest.with_suffix(".log").read_text()
 
 
 def test_cascade_configuration_is_rejected_by_name(tmp_path: Path) -> None:
