@@ -191,7 +191,10 @@ def test_operator_with_listed_namespaces_writes_only_there(kwok: Kwok, installer
         assert not other.status("digits")
         asked = plane.requests(user, since=mark)
         assert not [request for request in asked if request.code == 403]
-        assert {r.namespace for r in asked if r.verb in ("patch", "create", "delete")} == {*values["watchNamespaces"]}
+        writes = [request for request in asked if request.verb in ("patch", "create", "delete")]
+        assert {request.namespace for request in writes if request.namespace} == {*values["watchNamespaces"]}
+        cluster_scoped = {(request.resource, request.name) for request in writes if not request.namespace}
+        assert cluster_scoped == {("validatingwebhookconfigurations", f"{ACCOUNT}-evictions")}
 
         second.clear()
         plane.admin.delete(f"/apis/rbac.authorization.k8s.io/v1/namespaces/{second.namespace}/rolebindings/{ACCOUNT}")
