@@ -157,7 +157,8 @@ def test_only_the_newest_complete_generation_of_a_pool_counts(space: Space, oper
         space.apply("waits", {"b": 1.0}, **on)
         wait_for(lambda: space.condition("waits", "Planned")[0] == "False", "it has to wait")
         operator.idle()
-        assert space.status("waits")["inventory"]["devices"] == 1
+        # No claim is allocated from an incomplete pool, so even the GPU that "stays" keeps is not available.
+        assert space.status("waits")["inventory"]["devices"] == 0
 
         publish(space, name, 2, {"gpu-2": "GPU-2"}, part=2, of=2)
         settled(space, operator, "waits")
