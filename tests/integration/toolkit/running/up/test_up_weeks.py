@@ -45,7 +45,7 @@ def test_five_weeks_go_live_and_the_broken_one_does_not(name: str, tmp_path: Pat
         client = pool.submit(send_records, f"{project.url}/v1/models/{name}:predict", tmp_path, stop)
         try:
             for week in range(1, 7):
-                assert "`up --watch` can switch to this version" in train_week(tmp_path, name, week)
+                assert "can replace the earlier one in place" in train_week(tmp_path, name, week)
                 if week == BROKEN_WEEK:
                     project.expect(f"revision {week + 1} is rejected: '", "differs by")
                 else:
