@@ -101,10 +101,13 @@ class DeviceCatalog:
                 open_nodes.append(node)
         kinds = tuple(sample_devices(self._existing, constraints, self._capacity))
         count = sum(self._capacity.count_free(node.name, constraints).total() for node in open_nodes)
-        types, names = {device.type for device in kinds}, {node.name for node in open_nodes}
+        types = {device.type for device in kinds}
+        closed_gpus = {node.name: node.closed_gpus for node in open_nodes}
         used = set()
         for device in self._held:
-            if device.type in types and device.node in names:
+            node_name, name = device.gpu_slot
+            is_counted = device.type in types and node_name in closed_gpus and name not in closed_gpus[node_name]
+            if is_counted:
                 used.add(device.gpu_slot)
         supply = DeviceSupply(count, max(0, count - len(used)), tuple(sorted({d.source for d in kinds})))
         ahead = {

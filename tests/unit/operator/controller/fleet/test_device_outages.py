@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.fleet.hardware import A100, GPU
+from support.fleet.hardware import A100, GPU, LARGE
 from support.sample_objects import Body
 
 
@@ -57,6 +57,20 @@ def test_update_moves_to_a_node_whose_gpus_are_offered(fleet):
     fleet.run(60)
 
     assert min(counts) == 1 and fleet.list_serving_nodes("model") == ["other"]
+
+
+def test_gpu_that_is_held_through_an_outage_hides_no_free_gpu_in_the_status(fleet):
+    fleet.add_node("home", A100)
+    fleet.add_ensemble("model")
+    fleet.run(30)
+    offer_gpus(fleet, "home", 0)
+    fleet.add_node("other", A100)
+
+    fleet.add_ensemble("wide", LARGE, LARGE)  # it needs two GPUs
+    fleet.run(30)
+
+    inventory = fleet.get_status("wide")["inventory"]
+    assert (inventory["devices"], inventory["free"]) == (1, 1)
 
 
 def close_node(fleet, node: str, cause: str) -> Body:
