@@ -62,8 +62,12 @@ def find_evacuation_deadline(
             continue
         created = [pods[name] for name in pod_set.pods if name in pods]
         if created or pod_set.pods[0] in step.create:
-            # A queue may have no quota for the replacement until the evicted pod frees its own.
-            limit = compute_patience(timeout) if any(map(is_gated, created)) else timeout
-            age = max((pod.compute_age(now) for pod in created), default=0.0)
-            seconds.append(limit - age)
+            seconds.append(_compute_seconds_left(created, timeout, now))
     return min((left for left in seconds if left > 0), default=None)
+
+
+def _compute_seconds_left(replacement: Sequence[ManagedPod], timeout: float, now: datetime) -> float:
+    # A queue may have no quota for the replacement until the evicted pod frees its own.
+    limit = compute_patience(timeout) if any(map(is_gated, replacement)) else timeout
+    age = max((pod.compute_age(now) for pod in replacement), default=0.0)
+    return limit - age
