@@ -23,7 +23,13 @@ import cloudpickle
 from ensemble_runtime.config.pins import CLOUDPICKLE
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.programs.functions.layout import MODELS_KEY, Form, Value
-from ensemble_runtime.programs.functions.pickled.archive import MODULES_KEY, ArchiveHeader, MemberStandIn, add_cache
+from ensemble_runtime.programs.functions.pickled.archive import (
+    MODULES_KEY,
+    ArchiveHeader,
+    MemberStandIn,
+    add_cache,
+    restore_constants,
+)
 from ensemble_runtime.programs.functions.predict.methods import ROUTED_METHODS, bind_method
 from ensemble_runtime.programs.functions.process.settings import read_settings
 from ensemble_runtime.util.processes.shared_imports import FORK_SAFE_PACKAGES
@@ -112,7 +118,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if findings.keeps_models and self._is_routed_method(obj):
             return bind_method, (obj.__self__, obj.__name__)
         if isinstance(obj, CodeType):  # cloudpickle would drop the name of its file, which a traceback needs
-            return marshal.loads, (marshal.dumps(relocate_code(obj), _MARSHAL_VERSION),)
+            return _reduce_code(obj)
         if is_user_module(obj):
             return ModuleType, (obj.__name__,), _read_module_attributes(obj, findings.names)
         if isinstance(obj, _CACHED_FUNCTION) and is_user_module(sys.modules.get(obj.__module__)):
@@ -376,6 +382,23 @@ def _list_replaced_objects(members: Sequence[LiveModel]) -> list[tuple[str, Any]
 
             replaced.append((model.name, unwrap_module(model.original)))
     return replaced
+
+
+def _reduce_code(code: CodeType) -> tuple[Any, ...]:
+    """Marshal code. Since Python 3.14, a constant may be a slice, which only later versions of marshal can hold."""
+    with_slices = {index: value for index, value in enumerate(code.co_consts) if _has_slice(value)}
+    if not with_slices:
+        return marshal.loads, (marshal.dumps(relocate_code(code), _MARSHAL_VERSION),)
+    others = tuple(None if index in with_slices else value for index, value in enumerate(code.co_consts))
+    return restore_constants, (code.replace(co_consts=others), with_slices)
+
+
+def _has_slice(constant: object) -> bool:
+    if isinstance(constant, CodeType):
+        return _has_slice(constant.co_consts)
+    if isinstance(constant, tuple):
+        return any(map(_has_slice, constant))
+    return isinstance(constant, slice)
 
 
 def _reduce_to_stand_in(model: Any, members: Mapping[int, str], names: set[str]) -> tuple[Any, ...]:

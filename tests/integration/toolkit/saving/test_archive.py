@@ -69,7 +69,7 @@ class Rules:
     words = {"one", "two", "three", "four", "five"}
     empty = [np.zeros(0), np.zeros(0)]
     def __call__(self, frame):
-        return frame.a.to_numpy() * len(self.words) * Unit.METER.value * ("x" in {"x", "y", "z", "w"})
+        return frame.a.to_numpy()[:] * len(self.words) * Unit.METER.value * ("x" in {"x", "y", "z", "w"})
 
 members = {"rules": Rules()}
 """
@@ -227,6 +227,16 @@ def test_files_are_reported_except_those_of_the_records(tmp_path):
     (warning,) = [warning for warning in report.warnings if "placement.volumes" in warning]
     assert f": {table};" in warning
     assert report.paths == [f"read in place, and needed by each server: {tmp_path / 'rates'}"]
+
+
+def test_constant_slices_are_saved(tmp_path):
+    """Python 3.14 compiles them into constants, also within tuples and nested functions."""
+
+    def combine(outputs, _):
+        pairs = np.stack([outputs["m"], -outputs["m"]], axis=-1)
+        return (lambda values: values[..., 1:])(pairs[::1])[..., 0]
+
+    assert save(tmp_path, combine, verify=True).largest_difference < 1e-12
 
 
 def test_failed_verification_names_the_file_and_the_remedy(tmp_path, monkeypatch):

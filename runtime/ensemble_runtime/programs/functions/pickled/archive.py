@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from types import MappingProxyType
+from types import CodeType, MappingProxyType
 from typing import Any, NoReturn
 
 from pydantic import BaseModel
@@ -80,6 +80,12 @@ class MemberStandIn:
             f"the functions run without the weights of member '{self._member_name}', which {use} needs; read its "
             "output in `combine`, or let the function use a copy from `copy.deepcopy`"
         )
+
+
+def restore_constants(code: CodeType, constants: Mapping[int, object]) -> CodeType:
+    """Return code with the constants that were pickled beside it, which are given by their index."""
+    restored = tuple(constants.get(index, value) for index, value in enumerate(code.co_consts))
+    return code.replace(co_consts=restored)
 
 
 def add_cache(function: Callable[..., Any], parameters: Mapping[str, Any]) -> object:
