@@ -1,7 +1,7 @@
 // What enforces NetworkPolicies on the machines of the tests.
 module cluster-enforcer
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/cloudnativelabs/kube-router/v2 v2.1.0

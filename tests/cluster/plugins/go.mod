@@ -1,7 +1,7 @@
 // The plugins by which the machines of the tests offer GPUs that nobody has.
 module cluster-plugins
 
-go 1.26.0
+go 1.27.0
 
 require (
 	google.golang.org/grpc v1.79.3

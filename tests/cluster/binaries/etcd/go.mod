@@ -1,7 +1,7 @@
 // etcd cannot be built with `go install`: its go.mod replaces its own parts by neighbouring folders. This module takes the published ones.
 module etcd-binary
 
-go 1.26.0
+go 1.27.0
 
 require go.etcd.io/etcd/server/v3 v3.6.16
 

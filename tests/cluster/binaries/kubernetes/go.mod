@@ -1,7 +1,7 @@
 // Kubernetes cannot be built with `go install`: its go.mod asks for its own parts at v0.0.0. This module says which versions these are.
 module kubernetes-binaries
 
-go 1.26.0
+go 1.27.0
 
 godebug default=go1.26
 
