@@ -32,7 +32,7 @@ install_packages() {
 }
 
 python -m venv /opt/builder
-with_mirrors /opt/builder/bin/pip install --quiet --no-cache-dir uv==0.13.15
+with_mirrors /opt/builder/bin/pip install --quiet --no-cache-dir uv==0.14.1
 
 if ! install_packages; then
   if grep -qx :all: only-binary.txt || command -v g++ >/dev/null; then
