@@ -1,14 +1,19 @@
 # Development commands. Run `make` without a target to list them.
 
-PYTHON ?= python3
+# ONNX Runtime and CatBoost have no wheels for a newer Python than that of .python-version.
+PYTHON ?= $(if $(shell command -v python$(file <.python-version)),python$(file <.python-version),python3)
 VENV := .venv
 BIN := $(VENV)/bin
+# Pickled code loads only on the Python that saved it, so the tests marked image_python need that of the images.
+IMAGE_PYTHON ?= $(or $(wildcard /usr/bin/python3.11),python3.11)
+IMAGE_VENV := .venv-image
+IMAGE_BIN := $(IMAGE_VENV)/bin
 # A stamp per set of extras: installed once, and again when pyproject.toml changes.
 DEMO_READY := $(VENV)/.demo-installed
 TORCH_READY := $(VENV)/.torch-installed
 DEV_READY := $(VENV)/.dev-installed
 GPU_READY := $(VENV)/.gpu-installed
-# The hashes are those of every platform's wheels. Images have Python 3.11; a .venv has that or a newer one.
+# The hashes are those of every platform's wheels. Images have Python 3.11, and .venv has a newer one.
 COMPILE := $(BIN)/uv pip compile --quiet --python-version 3.11 --generate-hashes --no-annotate --custom-compile-command 'make lock'
 LOCK := $(COMPILE) --python-platform linux
 LOCK_HERE := $(COMPILE) --universal pyproject.toml requirements/build.in
@@ -18,6 +23,7 @@ INSTALL := $(BIN)/python -m pip install --disable-pip-version-check
 UV_INSTALL := $(BIN)/uv pip install --python $(BIN)/python
 # Builds Kubernetes and the images where they are missing, then runs a command in Linux namespaces that isolate the test nodes.
 ENCLOSED = $(BIN)/python tests/support/testbed/enclosure.py
+IMAGE_ENCLOSED = $(IMAGE_BIN)/python tests/support/testbed/enclosure.py
 CODE := operator runtime tests examples benchmarks tools charts
 REGISTRY ?= localhost
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
@@ -31,9 +37,8 @@ BUILD_IMAGE = bash tools/build-image.sh $(BUILDER) build $(if $(findstring --pla
 TESTS := tests/cluster tests/integration tests/smoke tests/unit
 SLOW_TESTS ?= $(TESTS)
 # The parts of the slow tier, which the scheduled workflow runs side by side. The last one gets every new folder.
-SLOW_PARTS := nodes cluster integrations runtime toolkit
-SLOW_nodes := tests/cluster/machines
-SLOW_cluster := $(wildcard tests/cluster/test_*.py)
+SLOW_PARTS := cluster integrations runtime toolkit
+SLOW_cluster := tests/cluster
 SLOW_integrations := tests/integration/integrations
 SLOW_runtime := tests/integration/runtime $(wildcard tests/integration/test_*.py)
 INTEGRATION_FOLDERS := $(filter-out %/__pycache__,$(patsubst %/,%,$(filter %/,$(wildcard tests/integration/*/))))
@@ -41,12 +46,15 @@ SLOW_toolkit := $(filter-out $(SLOW_integrations) $(SLOW_runtime),$(INTEGRATION_
 COMPATIBILITY_WORKERS ?= 2
 # The files of test-compatibility and test-pooled: all, selected (by CI, for this commit) or left-out.
 SELECTION := all
-PYTEST := $(BIN)/pytest
+PYTEST = $(BIN)/pytest $(RESUME_OPTION)
+IMAGE_PYTEST = $(IMAGE_BIN)/pytest $(RESUME_OPTION)
 # The tiers of `make test-resume`. test-gpu is not among them, because it changes .venv.
-TIERS := test-all test-slow test-hub test-full-image
+TIERS := test-all test-slow test-slow-image-python test-hub test-full-image
 # The markers of `make test-system`, and those that CI leaves to the scheduled workflow.
 SYSTEM := cluster or browser or proxy or extended
 SCHEDULED := slow or hub
+# The markers that have tiers of their own.
+SEPARATE := $(SCHEDULED) or image_python
 BENCHMARKS := $(shell sed -n 's/^bench-\([a-z0-9-]*\):.*/\1/p' Makefile)
 
 # The tests start hundreds of Python processes, and without cached bytecode each would compile the sources again.
@@ -68,68 +76,80 @@ demo-torch: $(TORCH_READY) ## Run the demo with neural networks in three formats
 	$(BIN)/python examples/digits/demo.py --torch $(ARGS)
 
 test: lint ## Check style and layers, then run the fast unit tests and the smoke tests
-	$(PYTEST) tests/smoke tests/unit --numprocesses 2 --durations 10 -m "not (lengthy or $(SYSTEM) or $(SCHEDULED))"
+	$(PYTEST) tests/smoke tests/unit --numprocesses 2 --durations 10 -m "not (lengthy or $(SYSTEM) or $(SEPARATE))"
 
 test-integration: typecheck ## Check types, then run the integration tests and the lengthy unit tests
 	$(PYTEST) tests/integration tests/smoke tests/unit --numprocesses 3 --durations 10 \
-		-m "(integration or lengthy) and not ($(SYSTEM) or $(SCHEDULED))"
+		-m "(integration or lengthy) and not ($(SYSTEM) or $(SEPARATE))"
 
 test-compatibility: $(DEV_READY) ## Run the quick start with the lowest versions, and on the newest Python (needs PyPI)
 	$(PYTEST) tests/compatibility --selection=$(SELECTION) --numprocesses $(COMPATIBILITY_WORKERS) --durations 10 -m "not ($(SCHEDULED))"
 
 test-system: announce $(DEV_READY) ## Run the cluster, browser, proxy and extended tests (needs root, Go, Chromium and nginx)
 	$(BIN)/python tests/support/downloads.py system
-	$(ENCLOSED) $(PYTEST) $(TESTS) --numprocesses 3 --durations 10 -m "($(SYSTEM)) and not ($(SCHEDULED))"
+	$(ENCLOSED) $(PYTEST) $(TESTS) --numprocesses 3 --durations 10 -m "($(SYSTEM)) and not ($(SEPARATE))"
 
 .PHONY: test-pooled
 test-pooled: typecheck announce ## Run the integration and system tests together, so that some compute while others wait
 	$(BIN)/python tests/support/downloads.py system --selection=$(SELECTION)
-	$(ENCLOSED) $(PYTEST) $(TESTS) --selection=$(SELECTION) --numprocesses 4 --durations 10 \
-		-m "(integration or lengthy or $(SYSTEM)) and not ($(SCHEDULED))"
+	$(ENCLOSED) $(PYTEST) $(TESTS) --selection=$(SELECTION) --numprocesses 3 --durations 10 \
+		-m "(integration or lengthy or $(SYSTEM)) and not ($(SEPARATE))"
 
-test-all: test test-compatibility test-pooled ## Run every test that CI selects from
+.PHONY: test-image-python
+test-image-python: image-venv ## Run the tests that need the images' Python: real nodes, and stored folders
+	$(IMAGE_BIN)/python tests/support/downloads.py image-python
+	$(IMAGE_ENCLOSED) $(IMAGE_PYTEST) $(TESTS) --selection=$(SELECTION) --numprocesses 2 --durations 10 \
+		-m "image_python and not ($(SCHEDULED))"
+
+test-all: test test-compatibility test-pooled test-image-python ## Run every test that CI selects from
 
 .PHONY: test-left-out
 test-left-out: ## Run the files that CI leaves out on this commit
-	$(MAKE) --keep-going test-compatibility test-pooled SELECTION=left-out
+	$(MAKE) --keep-going test-compatibility test-pooled test-image-python SELECTION=left-out
 
-test-slow: $(DEV_READY) ## Run the slow tests: node failures, fault injection and exhaustive variants
+test-slow: $(DEV_READY) ## Run the slow tests: fault injection and exhaustive variants
 	$(BIN)/python tests/support/downloads.py slow
-	$(ENCLOSED) $(PYTEST) $(SLOW_TESTS) --numprocesses 3 --durations 10 -m "slow and not hub"
+	$(ENCLOSED) $(PYTEST) $(SLOW_TESTS) --numprocesses 3 --durations 10 -m "slow and not (hub or image_python)"
+
+.PHONY: test-slow-image-python
+test-slow-image-python: image-venv ## Run the slow tests that need the images' Python: real nodes, and old libraries
+	$(IMAGE_BIN)/python tests/support/downloads.py slow-image-python
+	$(IMAGE_ENCLOSED) $(IMAGE_PYTEST) $(SLOW_TESTS) --numprocesses 2 --durations 10 -m "slow and image_python and not hub"
 
 .PHONY: $(addprefix test-slow-,$(SLOW_PARTS))
 $(addprefix test-slow-,$(SLOW_PARTS)): test-slow-%:
 	$(MAKE) test-slow SLOW_TESTS="$(SLOW_$*)"
 
-test-hub: $(DEV_READY) ## Run the long tests that need a network: published models from Hugging Face, and wheels from PyPI
+test-hub: $(DEV_READY) image-venv ## Run the long tests that need a network: published models from Hugging Face, and wheels from PyPI
 	$(PYTEST) tests/compatibility --durations 10 -m "$(SCHEDULED)"
-	$(PYTEST) $(TESTS) --durations 10 -m hub
+	$(PYTEST) $(TESTS) --durations 10 -m "hub and not image_python"
+	$(IMAGE_PYTEST) $(TESTS) --durations 10 -m "hub and image_python"
 
 .PHONY: test-resume test-status
 test-resume: ## Run every tier, without the files that have passed: [TIERS=test-slow] [AGAIN=tests/unit]
 	rm -rf $(addprefix .pytest_cache/v/resume/,$(AGAIN))
-	$(MAKE) --keep-going $(TIERS) test-status PYTEST="$(PYTEST) --resume"
+	$(MAKE) --keep-going $(TIERS) test-status RESUME_OPTION=--resume
 
 test-status: $(DEV_READY) ## Print what test-resume has passed on which commit, what it skipped, and what remains
 	$(BIN)/pytest tests --resume --collect-only -qq --override-ini "python_files=test_*.py slow_*.py"
 
 test-quick: $(DEV_READY) ## Run only the fast unit tests
-	$(PYTEST) tests/unit --numprocesses 2 -m "not (lengthy or $(SYSTEM) or $(SCHEDULED))"
+	$(PYTEST) tests/unit --numprocesses 2 -m "not (lengthy or $(SYSTEM) or $(SEPARATE))"
 
 test-parsers: $(DEV_READY) ## Run the gateway's property tests with 20,000 examples each instead of 100
 	ENSEMBLES_EXAMPLES=20000 $(PYTEST) --timeout 3600 tests/unit/runtime/server/gateway
 
-test-e2e: $(DEV_READY) ## Run the tests that need real nodes: here (root on Linux), or in the cluster that KUBECONFIG names
+test-e2e: image-venv ## Run the tests that need real nodes: here (root on Linux), or in the cluster that KUBECONFIG names
 ifdef KUBECONFIG
-	ENSEMBLES_TEST_KUBECONFIG="$(KUBECONFIG)" $(PYTEST) tests/cluster/machines
+	ENSEMBLES_TEST_KUBECONFIG="$(KUBECONFIG)" $(IMAGE_PYTEST) tests/cluster/machines
 else
-	$(ENCLOSED) $(PYTEST) tests/cluster/machines
+	$(IMAGE_ENCLOSED) $(IMAGE_PYTEST) tests/cluster/machines
 endif
 
-test-full-image: $(DEV_READY) ## Build the large images, with torch and with nnU-Net, and serve with them (root; 40 minutes, 30 GiB)
-	$(PYTEST) tests/cluster/slow_full_image.py
-	$(BIN)/python tests/support/downloads.py full-image
-	$(ENCLOSED) $(PYTEST) tests/cluster/machines/slow_nnunet_image.py
+test-full-image: image-venv ## Build the large images, with torch and with nnU-Net, and serve with them (root; 40 minutes, 30 GiB)
+	$(IMAGE_PYTEST) tests/cluster/slow_full_image.py
+	$(IMAGE_BIN)/python tests/support/downloads.py full-image
+	$(IMAGE_ENCLOSED) $(IMAGE_PYTEST) tests/cluster/machines/slow_nnunet_image.py
 
 test-gpu: $(GPU_READY) ## Run the tests that need a GPU; changes .venv: onnxruntime-gpu replaces onnxruntime
 	$(PYTEST) tests/gpu
@@ -206,6 +226,10 @@ lock: $(DEV_READY) ## Update the lock files of the images, tests and demo in req
 	$(COMPILE) --universal requirements/mosec.in --constraint requirements/dev.lock -o requirements/mosec.lock
 
 venv: $(DEV_READY) ## Create .venv and install the project with its tools
+
+.PHONY: image-venv
+image-venv: ## Create .venv-image, which has the same with the images' Python
+	$(MAKE) venv VENV=$(IMAGE_VENV) PYTHON=$(IMAGE_PYTHON)
 
 # `make bench NAME=real` and `make bench-real` are the same.
 .PHONY: bench

@@ -20,7 +20,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # The reader leaves the port forwarding running in another terminal.
       - name: Extract the commands
         run: |

@@ -38,7 +38,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-slow-nodes, test-slow-cluster, test-slow-integrations, test-slow-runtime, test-slow-toolkit]
+        target: [test-slow-image-python, test-slow-cluster, test-slow-integrations, test-slow-runtime, test-slow-toolkit]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -48,7 +48,7 @@ jobs:
         with:
           cache: slow
       - name: Install the servers and clients that only the slow tests use
-        run: sudo apt-get install --yes --no-install-recommends default-jre-headless haproxy npm runsc valgrind
+        run: sudo apt-get install --yes --no-install-recommends default-jre-headless haproxy runsc valgrind
       # The test cluster's nodes need root. With CI=true, a test whose requirements are missing fails.
       - name: Run the tests
         run: sudo env "PATH=$PATH" "ENSEMBLES_SEED=$ENSEMBLES_SEED" ENSEMBLES_TEST_UPDATES=50 CI=true make ${{ matrix.target }}

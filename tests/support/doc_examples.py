@@ -26,7 +26,7 @@ CHECKED_IN = {
 """The test file that runs or parses the console commands of each program."""
 
 KIND_TUTORIAL = "docs/start/kubernetes.md"
-INSTALLATION = ("python3 -m venv ", "source .venv/", "pip install ")
+INSTALLATION = ("python3.14 -m venv ", "source .venv/", "pip install ")
 """Prefixes of the tutorial commands that install the project, which the tests' environment replaces."""
 KEEP_VERSIONS = "$(python tools/keep_versions.py)"
 """The part of an installation that protects the packages of an existing environment."""

@@ -57,7 +57,6 @@ USED_THROUGH = {"onnxruntime-gpu": "support.gpu", "gateway-api": "run_traefik"}
 
 SLOW: Providers = {
     "autogluon": autogluon_predictors.provide_autogluon,
-    "autogluon-oldest": partial(autogluon_predictors.provide_autogluon, autogluon_predictors.OLDEST),
     "nnunet": provide_nnunet,
     "ultralytics-environment": provide_python,
     "ultralytics": provide_exports,
@@ -67,12 +66,10 @@ SLOW: Providers = {
     "ray": third_party.provide_ray,
     "gcsfs": third_party.provide_gcsfs,
     "polars": third_party.provide_polars,
-    "older-sklearn": third_party.provide_older_sklearn,
     "spark": third_party.provide_spark,
     "mlflow": third_party.provide_mlflow,
     "mlflow-server": third_party.provide_mlflow_server,
     "shap": third_party.provide_shap,
-    "xgboost-2": third_party.provide_xgboost_2,
     "torch-libraries": third_party.provide_torch_libraries,
     "keras-2": third_party.provide_keras_2,
     "azurite": third_party.provide_azurite,
@@ -81,12 +78,22 @@ SLOW: Providers = {
     "node-client": third_party.provide_node_client,
     "perf-analyzer": third_party.provide_perf_analyzer,
     "keda": partial(provide_for_go, add_ons.provide_keda),
+}
+"""For `make test-slow`."""
+
+IMAGE_PYTHON: Providers = {"autogluon": autogluon_predictors.provide_autogluon}
+"""For `make test-image-python`. An environment belongs to one interpreter."""
+
+SLOW_IMAGE_PYTHON: Providers = {
+    "autogluon-oldest": partial(autogluon_predictors.provide_autogluon, autogluon_predictors.OLDEST),
+    "older-sklearn": third_party.provide_older_sklearn,
+    "xgboost-2": third_party.provide_xgboost_2,
     "autogluon-image": partial(built_images.provide_layers, built_images.PREDICTOR),
     "sklearn-image": partial(built_images.provide_layers, built_images.PIPELINE),
     "notebook-image": partial(built_images.provide_layers, built_images.NOTEBOOK),
     "readme-image": partial(built_images.provide_layers, built_images.WHALES, built_images.LAZY_PACKAGE),
 }
-"""For `make test-slow`."""
+"""For `make test-slow-image-python`."""
 
 FULL_IMAGE: Providers = {
     "nnunet": provide_nnunet,
@@ -94,7 +101,13 @@ FULL_IMAGE: Providers = {
 }
 """For `make test-full-image`."""
 
-SUITES = {"system": SYSTEM, "slow": SLOW, "full-image": FULL_IMAGE}
+SUITES = {
+    "system": SYSTEM,
+    "slow": SLOW,
+    "image-python": IMAGE_PYTHON,
+    "slow-image-python": SLOW_IMAGE_PYTHON,
+    "full-image": FULL_IMAGE,
+}
 
 
 def list_needed(providers: Providers, sources: Iterable[str]) -> list[str]:

@@ -17,7 +17,7 @@ import re
 import tomllib
 from collections.abc import Iterator
 from dataclasses import replace
-from enum import Enum
+from enum import Enum, EnumType
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Protocol
@@ -366,6 +366,8 @@ def _attributes(path: str, cls: type) -> Iterator[Line]:
 def _signature(thing: Any) -> dict[str, Any]:
     if isinstance(thing, type) and issubclass(thing, BaseModel):
         return {}  # documents are promised by their fields
+    if isinstance(thing, EnumType):
+        return {}  # its constructor is Python's, whose signature depends on the version
     try:
         parameters = inspect.signature(thing).parameters.values() if callable(thing) else ()
     except ValueError:

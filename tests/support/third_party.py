@@ -15,10 +15,10 @@ from support.environments import CACHE, provide_environment
 
 RAY = "ray[data]==2.61.0"
 SPARK = "pyspark==4.3.0"
-MLFLOW = "mlflow==3.18.0"
+MLFLOW = "mlflow==3.19.0"
 POLARS = "polars==2.2.0"
-SHAP = "shap==0.51.0"
-AZURITE = "azurite@3.35.0"
+SHAP = "shap==0.55.0"
+AZURITE = "azurite@3.38.0"
 PERF_ANALYZER = "perf-analyzer==2.60.0"
 _GRPC_CLIENTS = Path(__file__).parents[1] / "integration" / "runtime" / "server" / "gateway" / "clients"
 _PERF_ANALYZER_PLATFORM = "manylinux_2_38_x86_64"
@@ -43,7 +43,7 @@ def provide_spark() -> Path:
 
 def provide_xgboost_2() -> Path:
     """Return the `bin` folder of an environment with the oldest supported XGBoost."""
-    return provide_environment("xgboost==2.0.3", "numpy==1.26.4")  # it uses `np.NaN`
+    return provide_environment("xgboost==2.0.3", "numpy==1.26.4", "pyarrow<21")  # it uses `np.NaN`
 
 
 def provide_older_sklearn() -> Path:

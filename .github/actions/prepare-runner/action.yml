@@ -11,11 +11,17 @@ runs:
   steps:
     - uses: actions/setup-python@v6
       with:
-        python-version: "3.11"
+        # The images have the first, and the last becomes the default.
+        python-version: |
+          3.11
+          3.14
     - uses: actions/setup-go@v6
       with:
-        go-version: "1.26"
+        go-version: "1.27"
         cache: false
+    - uses: actions/setup-node@v6
+      with:
+        node-version: "26"
     # With micromamba, the tests take most of Kubernetes from conda-forge instead of building it.
     - uses: mamba-org/setup-micromamba@v2
       with:

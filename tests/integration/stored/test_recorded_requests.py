@@ -7,7 +7,6 @@ Releases 0.7.0 and 0.9.0 have a folder for each form of `save`, and 0.8.0 has on
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import sys
 from pathlib import Path
@@ -44,10 +43,7 @@ FOLDERS = [
 
 pytestmark = [
     pytest.mark.parametrize("saved", FOLDERS),
-    pytest.mark.skipif(
-        sys.version_info[:2] != (3, 11) and os.environ.get("CI") != "true",
-        reason="pickled functions load only on the version of Python that saved them",
-    ),
+    pytest.mark.image_python,  # pickled functions load only on the version of Python that saved them
 ]
 
 

@@ -84,10 +84,7 @@ def test_built_in_and_custom_transforms_give_the_same_scores(tmp_path: Path) -> 
 
 
 @pytest.mark.extended
-@pytest.mark.skipif(
-    sys.version_info[:2] != (3, 11) and os.environ.get("CI") != "true",
-    reason="AutoGluon loads its objects only on the version of Python that trained them",
-)
+@pytest.mark.image_python  # AutoGluon loads its objects only on the version of Python that trained them
 def test_imported_autogluon_predictor_gives_the_same_scores(tmp_path: Path) -> None:
     """The stack has two levels, a fold on each fast path, and folds that run AutoGluon's own code."""
     folder = copy_folder("autogluon", tmp_path)

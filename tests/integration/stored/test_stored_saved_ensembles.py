@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import shutil
 import sys
 from pathlib import Path
@@ -26,10 +25,7 @@ from ensemblectl.util.manifests.files import read_manifest
 from support.fixed_profiles import add_fixed_profiles
 from support.main_job import Workspace, read_json
 
-pytestmark = pytest.mark.skipif(
-    sys.version_info[:2] != (3, 11) and os.environ.get("CI") != "true",
-    reason="pickled functions load only on the version of Python that saved them",
-)
+pytestmark = pytest.mark.image_python  # pickled functions load only on the version of Python that saved them
 SAVED = Path(__file__).parents[2] / "unit" / "stored" / "f7ceee30" / "saved"
 FOLDERS = ("batched", "records", "rule", "python-member")
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from support.environments import CACHE, provide_environment
 
-REQUIREMENT = "ultralytics==8.4.190"
+REQUIREMENT = "ultralytics==8.4.277"
 SCRIPT = Path(__file__).with_name("run_ultralytics.py")
 
 

@@ -75,16 +75,17 @@ def test_ci_runs_the_readme_command_whole_and_a_selection_of_the_other_tiers() -
         selections += read_make_selections(*command.split())
 
     expected = read_make_selections("test") + read_make_selections(
-        "test-compatibility", "test-pooled", "SELECTION=selected"
+        "test-compatibility", "test-pooled", "test-image-python", "SELECTION=selected"
     )
     assert selections == expected
-    assert [selection.part for selection in selections] == ["all", "selected", "selected"]
+    assert [selection.part for selection in selections] == ["all", "selected", "selected", "selected"]
     assert "lint typecheck" in commands
     assert "make test-left-out" in output
 
 
 def test_a_tier_that_no_workflow_runs_is_noticed() -> None:
-    unselected = find_unselected(read_selections("test.yml") + read_make_selections("test-slow", "test-hub"))
+    scheduled = read_make_selections("test-slow", "test-slow-image-python", "test-hub")
+    unselected = find_unselected(read_selections("test.yml") + scheduled)
     assert {file.name for file in unselected} == {"slow_full_image.py", "slow_nnunet_image.py"}
 
 

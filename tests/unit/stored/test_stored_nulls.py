@@ -1,6 +1,5 @@
 """In a folder of an earlier release, a null is NaN only under a key for which the sample had NaN."""
 
-import sys
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,7 @@ from ensemble_runtime.server.supervise.preparation import fetch_samples
 from ensemblectl.util.manifests.files import read_manifest
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="pickled functions load only on the Python that saved them")
+@pytest.mark.image_python  # pickled functions load only on the Python that saved them
 @pytest.mark.parametrize(
     ("folder", "expected"), [("72232c88/saved/planned", "None"), ("ce7b9f9c/saved/predict-frame", "nan")]
 )

@@ -119,7 +119,11 @@ def test_stacked_multiclass_predictor_matches_autogluon(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "requirement", [pytest.param(REQUIREMENT, marks=pytest.mark.extended), pytest.param(OLDEST, marks=pytest.mark.slow)]
+    "requirement",
+    [
+        pytest.param(REQUIREMENT, marks=pytest.mark.extended),
+        pytest.param(OLDEST, marks=[pytest.mark.slow, pytest.mark.image_python]),
+    ],
 )
 def test_fast_features_equal_those_of_the_generator_or_fall_back(tmp_path: Path, requirement: str) -> None:
     Workspace(tmp_path, tmp_path, requirement).run("python", "-P", TRAINING.with_name("autogluon_features.py"))
@@ -269,6 +273,7 @@ def copy_oldest_predictor(folder: Path) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", [None, "NeuralNetTorch_BAG_L2"])
+@pytest.mark.image_python
 def test_predictor_of_the_oldest_version_matches_autogluon(tmp_path: Path, model: str | None) -> None:
     workspace = Workspace(tmp_path, copy_oldest_predictor(tmp_path), OLDEST)
     spec, messages = workspace.init(*(["--model", model] if model else []))
@@ -282,6 +287,7 @@ def test_predictor_of_the_oldest_version_matches_autogluon(tmp_path: Path, model
 
 
 @pytest.mark.hub
+@pytest.mark.image_python
 def test_training_environment_serves_a_predictor_of_another_version(tmp_path: Path) -> None:
     workspace = Workspace(tmp_path, copy_oldest_predictor(tmp_path))
     assert "--training-env" in workspace.init(exit_code=68)[1]

@@ -86,6 +86,7 @@ def test_category_encoder_accepts_only_known_categories(loaded: Loaded, tmp_path
         warm_up("shirts", loaded(path, others, OUTPUTS, ModelFormat.ONNX), others, OUTPUTS, 4)
 
 
+@pytest.mark.image_python  # onnxruntime-extensions has no wheel for Python 3.14
 def test_single_text_graph_tokenizer_is_served_in_batches(loaded: Loaded, tmp_path: Path) -> None:
     vocabulary = "\n".join(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "great", "bad", "film"])
     scores = np.zeros((8, 2), np.float32)

@@ -102,6 +102,7 @@ for classes, objective in ((0, "count:poisson"), (3, "multi:softprob")):
 
 
 @pytest.mark.slow
+@pytest.mark.image_python
 def test_files_of_xgboost_2_are_served_by_it_and_by_the_current_version():
     programs = provide_xgboost_2()
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[4])}

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Callable
-from importlib.metadata import PackageNotFoundError, distribution
+from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
 
@@ -58,13 +58,17 @@ def to_model_layout(name: str, values: np.ndarray, datatype: type) -> np.ndarray
     return np.ascontiguousarray(values.swapaxes(0, 1) if name == "state" else values, datatype)
 
 
-@pytest.mark.parametrize("what", [x if x in FAST else pytest.param(x, marks=pytest.mark.slow) for x in FILES])
+def mark_model(what: str) -> Any:
+    marks = [] if what in FAST else [pytest.mark.slow]
+    if FILES[what][0] == "rapidocr-onnxruntime":  # it requires a Python before 3.13
+        marks.append(pytest.mark.image_python)
+    return pytest.param(what, marks=marks)
+
+
+@pytest.mark.parametrize("what", [mark_model(what) for what in FILES])
 def test_real_model_matches_plain_session(serve: Callable[..., Any], tmp_path: Path, what: str) -> None:
     package, file = FILES[what]
-    try:
-        path = Path(str(distribution(package).locate_file(file)))
-    except PackageNotFoundError:
-        pytest.skip(f"{package} is not for this Python")
+    path = Path(str(distribution(package).locate_file(file)))
     shapes = ["--shape", "x=3,48,-1"] if what == "text" else []
     command = [sys.executable, "-m", "ensemblectl", "init", path, "--name", "real", *shapes]
     written = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, timeout=100)

@@ -14,6 +14,7 @@ from ensemble_runtime.config import RuntimeConfig, Serving
 from ensemble_runtime.config.capacity.sharding import expand_config
 from ensemble_runtime.config.capacity.sizes import queue_rows, shared_memory_bound
 from ensemble_runtime.server.shm.arena import Arena
+from ensemble_runtime.util.memory_files import create_memory_file
 
 SPARSE = 2**38
 
@@ -69,7 +70,7 @@ def configs(draw: st.DrawFn) -> RuntimeConfig:
 
 
 def measure_layout(config: RuntimeConfig) -> int:
-    fd = os.memfd_create("arena")
+    fd = create_memory_file("arena")
     try:
         os.ftruncate(fd, SPARSE)
         return Arena(expand_config(config), fd).size
