@@ -53,7 +53,7 @@ def _compare_output(
         differing = sum(not _are_boxes_close(wanted[0], found[0], tolerance.relative) for wanted, found in pairs)
         allowed = discrete.count_allowed_outliers(len(pairs))
     elif spec.labels:
-        differing = sum(compare_labels(wanted, found).mean() > tolerance.relative for wanted, found in pairs)
+        differing = sum(float(compare_labels(wanted, found).mean()) > tolerance.relative for wanted, found in pairs)
         allowed = discrete.count_allowed_outliers(len(pairs))
     else:
         errors = _measure_row_errors(spec, expected, actual, tolerance)

@@ -61,7 +61,8 @@ class BoxIndex:
         """The coordinates, (4, n)."""
         classes, self._classes = np.unique(boxes[:, CLASS], return_inverse=True)
         centres = (self.corners[:2] + self.corners[2:]) / 2
-        cells_per_class = min(2 * np.bincount(self._classes).max(), _MAX_CELLS_PER_BOX * len(boxes) // len(classes))
+        largest_class = int(np.bincount(self._classes).max())
+        cells_per_class = min(2 * largest_class, _MAX_CELLS_PER_BOX * len(boxes) // len(classes))
         self._side = side = math.isqrt(cells_per_class)
         self._origin = centres.min(axis=1, keepdims=True)
         self._scale = side / np.maximum(centres.max(axis=1, keepdims=True) - self._origin, 1e-9)

@@ -111,14 +111,16 @@ def validate_texts(texts: Sequence[bytes], most: int) -> Sequence[bytes]:
 
 def from_bf16(raw: bytes | bytearray | memoryview) -> Array:
     """Decode BF16 bytes to FP32."""
-    return (np.frombuffer(raw, "<u2").astype("<u4") << 16).view("<f4")
+    bits: Array = np.frombuffer(raw, "<u2").astype("<u4") << 16
+    return bits.view(np.dtype("<f4"))
 
 
 def to_bf16(numbers: Array) -> Array:
     """Convert FP32 to BF16 bit patterns, rounding to nearest even."""
     bits = np.ascontiguousarray(numbers, "<f4").view("<u4")
     rounded = (bits + (0x7FFF + (bits >> 16 & 1))) >> 16
-    return np.where(np.isnan(numbers), bits >> 16 | 0x40, rounded).astype("<u2")
+    patterns: Array = np.where(np.isnan(numbers), bits >> 16 | 0x40, rounded).astype("<u2")
+    return patterns
 
 
 def round_to_bf16(numbers: Array) -> Array:

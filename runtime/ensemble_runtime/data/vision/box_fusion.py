@@ -19,7 +19,8 @@ def fuse_boxes(boxes: Array, shares: Array, threshold: float) -> Array:
     sums, counts = np.array([np.bincount(clusters, term)[first] for term in terms]), counts[first]
     scores = sums[SCORE] / counts * np.minimum(counts, len(shares)) / shares.sum()
     fused: Array = np.vstack((sums[:SCORE] / sums[SCORE], scores, boxes[first, CLASS])).T
-    return fused[np.argsort(-scores, kind="stable")]
+    order: Array = np.argsort(-scores, kind="stable")
+    return fused[order]
 
 
 def _cluster(boxes: Array, terms: Array, threshold: float) -> NDArray[np.intp]:

@@ -439,8 +439,8 @@ def _dtype(kind: int | None) -> torch.dtype | None:
 
 _SIZE_TRACING_OPS: Mapping[str, Callable[..., Any]] = {
     "arange": lambda *args: torch.arange(*args[:-4], dtype=_dtype(args[-4]), device=args[-2]),
-    "view": lambda x, sizes: x.view(sizes),
-    "reshape": lambda x, sizes: x.reshape(sizes),
+    "view": torch.Tensor.view,
+    "reshape": torch.Tensor.reshape,
     "expand": lambda x, sizes, *_: x.expand(sizes),
     "zeros": lambda sizes, kind=None, _=None, device=None, *__: torch.zeros(sizes, dtype=_dtype(kind), device=device),
 }

@@ -46,7 +46,7 @@ def cascade_outputs(members: MemberPredictions, stages: Sequence[Sequence[int]],
     """Return the predictions of a cascade, given the last stage of each row."""
     summed, values = StagedSum(members.combination, members.weights), members.values
     total, shares = np.zeros(values[0].shape), np.zeros(len(values[0]))
-    for stage, ran in enumerate(stages[: last.max() + 1]):
+    for stage, ran in enumerate(stages[: int(last.max()) + 1]):
         rows = np.flatnonzero(last >= stage)
         summed.add(total, rows, ran, [values[member] for member in ran])
         shares[rows] += summed.share(ran)

@@ -101,7 +101,7 @@ def _measure_scale(sample: Sequence[Array]) -> _Scale:
     is_elementwise = len(sample) >= SCALE_ROWS and len({values.shape for values in sample}) == 1
     joined = np.stack(sample) if is_elementwise else np.concatenate(sample, axis=None)
     finite = np.ma.masked_invalid(joined.astype(np.float64))
-    magnitude = np.ma.filled(np.ma.median(abs(finite), axis=0), 0.0)  # type: ignore[no-untyped-call]
+    magnitude = np.ma.filled(np.ma.median(abs(finite), axis=0), 0.0)
     spread = np.maximum(np.ma.filled(finite.std(axis=0), 0.0), _MIN_RELATIVE_SPREAD * magnitude)
     # Most probabilities of a rare class are near 0, where a relative difference means nothing.
     are_probabilities = not ((joined < 0) | (joined > 1)).any()

@@ -296,7 +296,8 @@ class _PartitionBenchmark(Benchmark[Any]):
         """
         ratio = 1.0 if isinstance(best, PartitionedModel) else _MAX_TIME_RATIO
         subject = f"member '{self.target.member.name}'"
-        choices = autotune(subject, best, [candidate], self, reference_ratio=ratio, on_reject=self._on_reject)
+        reference: Any = best  # only this benchmark accepts None in place of a model
+        choices = autotune(subject, reference, [candidate], self, reference_ratio=ratio, on_reject=self._on_reject)
         winner: Model | None = sole_result(choices)
         if winner is best:
             return None

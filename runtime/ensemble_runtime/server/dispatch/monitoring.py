@@ -131,7 +131,7 @@ class HealthReader:
         position = worker % table.count
         both_sets = slice(position, None, table.count)
         counters = [self._read_call_counters(each)[: len(self._names)] for each in table.workers[both_sets]]
-        calls = np.sum(counters, axis=(0, 1)).tolist()
+        calls = np.stack(counters).sum(axis=(0, 1)).tolist()
         return TransformWorkerStatus(
             name=format_transform_role(position),
             ready=bool(table.ready[worker]),

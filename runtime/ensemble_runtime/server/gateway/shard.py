@@ -109,7 +109,9 @@ class ShardParser(RequestParser):
         named = (*(choice.member for choice in request.outputs if choice.member), *summed)
         requested = expand_fused_groups(self._config, named)
         fields = {field.name: getattr(request, field.name) for field in dataclasses.fields(request)}
-        return ShardRequest(**fields | {"options": RequestOptions(min_members=1, only=requested), "partial": partial})
+        fields["options"] = RequestOptions(min_members=1, only=requested)
+        fields["partial"] = partial
+        return ShardRequest(**fields)
 
     def parse_raw(self, size: int) -> InferRequest:
         """Reject a raw request, because the head always names the members."""

@@ -81,7 +81,7 @@ class ImageFile:
         draft = self._image.draft(None, minimum[::-1] if is_transposed else minimum)
         image = self.decode()
         if draft is None:
-            return image, (0, 0, *image.size)
+            return image, (0, 0, image.width, image.height)
         _, (_, _, width, height) = draft
         if is_transposed:
             width, height = height, width

@@ -77,6 +77,7 @@ def _scan_comments(text: str) -> Iterator[tuple[int, str, bool]]:
     end = None
     for token in yaml.scan(text, yaml.SafeLoader):
         if end is not None:
+            assert token.start_mark is not None
             for offset, gap in enumerate(text[end.index : token.start_mark.index].split("\n")):
                 if "#" in gap:
                     is_alone = offset > 0 or end.column == 0

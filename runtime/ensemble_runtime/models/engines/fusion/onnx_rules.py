@@ -489,7 +489,7 @@ def _layer_norm(builder: GraphBuilder, context: NodeContext) -> list[Value]:
     axis, output_dims = context.attributes.get("axis", -1) % rank(x), context.output_dims
     if None in output_dims[axis:]:
         raise UnstackableError("cannot fuse normalization over dynamic dimensions")
-    ones = builder.constant(np.ones(output_dims[axis:], _as_weights(builder, scale).arrays[0].dtype))  # type: ignore[arg-type]
+    ones = builder.constant(np.ones(output_dims[axis:], _as_weights(builder, scale).arrays[0].dtype))  # type: ignore[type-var]
     if isinstance(x, SharedTensor):
         normalized: Value = SharedTensor(builder.copy_node(context.node, [x.name, ones])[0], output_dims)
     elif isinstance(x, MemberTensor) and x.concat_axis is not None and x.concat_axis < axis:

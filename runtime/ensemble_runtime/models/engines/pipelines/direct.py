@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
 from typing import Any
 
 import numpy as np
@@ -26,7 +25,7 @@ class DirectMethod:
         self._step = step
         self._settings = sklearn.get_config()
 
-    def describe_schema(self, features: Any) -> Hashable | None:
+    def describe_schema(self, features: Any) -> tuple[object, ...] | None:
         """Return all that the library's validation depends on besides the values, or None for any other input."""
         if sklearn.get_config() != self._settings:
             return None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass
 from typing import Any
@@ -51,7 +51,7 @@ class CheckedStep:
         self._kernel = kernel
         self._method = method
         self._tolerance = tolerances.PIPELINE_STEP.relative if calls_library else 0.0
-        self._schemas: dict[Hashable, _SchemaState] = {}
+        self._schemas: dict[tuple[object, ...], _SchemaState] = {}
 
     def __call__(self, features: Any) -> Any:
         table = from_library(features)
@@ -84,7 +84,7 @@ class CheckedStep:
             logger.info("a %s runs in its library for some dtypes, because its kernel has another result", self._name)
 
 
-def describe_schema(features: Any) -> Hashable:
+def describe_schema(features: Any) -> tuple[object, ...]:
     """Return the names or the width, and the dtypes. A list or a tuple must not be empty."""
     if isinstance(features, Table):
         return features.names, features.dtype_classes

@@ -210,8 +210,8 @@ def _with_plain_loop(forest: Any) -> Any:
 def predict_proba(forest: Any, features: Any) -> Array:
     """Return the mean of the trees' values. scikit-learn selects the meaning of a method's result by its name."""
     matrix = forest._validate_X_predict(features)
-    total: Array = sum(tree.tree_.predict(matrix) for tree in forest.estimators_)
-    return total / len(forest.estimators_)
+    total = sum(tree.tree_.predict(matrix) for tree in forest.estimators_)
+    return np.asarray(total / len(forest.estimators_))
 
 
 def predict(forest: Any, features: Any) -> Array:

@@ -29,7 +29,10 @@ class Domain:
         self._allows_nan = is_tabular and all(leaf.form is not Form.SPARSE for leaf in member.arguments.leaves)
         """It is a missing value in a table, but scikit-learn rejects it in a sparse matrix."""
         self._limit = MAX_TABULAR_VALUE if is_tabular else MAX_NETWORK_VALUE
-        self._index_ranges = [(name, *np.array(ranges).T) for name, ranges in member.index_ranges.items()]
+        self._index_ranges = []
+        for name, ranges in member.index_ranges.items():
+            lowest, highest = np.array(ranges).T
+            self._index_ranges.append((name, lowest, highest))
         self._categories = [
             (position, frozenset(_add_types(known))) for position, known in member.known_categories.items()
         ]

@@ -115,7 +115,8 @@ def _compute_gaussian(window: Shape, center: Sequence[float]) -> Array:
     for size, middle in zip(window, center, strict=True):
         distances = (np.arange(size) - middle) / (size * _SIGMA_SCALE)
         curves.append(np.exp(-(distances**2) / 2))
-    return reduce(np.multiply.outer, curves)
+    weights: Array = reduce(np.multiply.outer, curves)
+    return weights
 
 
 class Blender:
