@@ -218,6 +218,7 @@ class UltralyticsExport(Schema):
     is_dynamic: bool = Field(False, description="Whether it takes any size that is a multiple of `stride`.")
     selects_boxes: bool = Field(False, description="Whether it includes NMS, or has an end-to-end head.")
     is_transformer: bool = Field(False, description="Whether it is an RT-DETR, which is not letterboxed.")
+    release: tuple[int, ...] = Field((), description="The version of Ultralytics that has written it.")
 
 
 class TokenizerInfo(Schema):

@@ -11,6 +11,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from ensemble_runtime.config.model_description import ImagePreprocessing, Signature, UltralyticsExport
+from ensemble_runtime.config.pins import parse_release
 from ensemblectl.importing.describe.metadata import MetadataSources, ModelMetadata
 
 _QUERY_HEAD = re.compile(r"rt-?detr", re.IGNORECASE)
@@ -42,6 +43,7 @@ def parse_export(metadata: Mapping[str, Any]) -> UltralyticsExport | None:
             is_dynamic=arguments.get("dynamic") is True,
             selects_boxes=is_end_to_end or arguments.get("nms") is True,
             is_transformer=_QUERY_HEAD.search(str(head)) is not None,
+            release=parse_release(str(metadata.get("version", ""))),
         )
     except (KeyError, TypeError, ValueError, ValidationError):
         return None

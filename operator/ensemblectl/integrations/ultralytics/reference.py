@@ -24,8 +24,8 @@ from ensemblectl.checking.verify.references.libraries.photos import (
 )
 
 _SUFFIXES: dict[str, str] = {ModelFormat.ONNX: ".onnx", ModelFormat.TORCH_SCRIPT: ".torchscript"}
-_MAX_BOXES = 300
-"""The default of `max_det`."""
+_MAX_BOXES = 1000
+"""The largest default of `max_det`."""
 _CAUSES = {
     "detect": "the manifest's thresholds, classes or Letterbox are not the defaults of Ultralytics",
     "classify": "the manifest's resizing, crop or normalization is not that of Ultralytics",

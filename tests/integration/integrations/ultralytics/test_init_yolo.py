@@ -39,6 +39,18 @@ def test_single_member_keeps_its_overlapping_boxes(tmp_path: Path) -> None:
     assert (spec.combination.rule, spec.combination.iou_threshold) == ("NMS", 1)
 
 
+def test_each_member_gets_the_defaults_of_its_release(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    versions = {"new": "8.4.255", "old": "8.4.190", "between": "8.4.200"}
+    files = [save_detector(tmp_path / f"{name}.onnx", (64, 64), version=version) for name, version in versions.items()]
+
+    spec = generate_spec(tmp_path, *files)
+
+    (output,) = spec.outputs
+    assert [(member.detection or output.detection).nms_threshold for member in spec.members] == [0.5, None, 0.5]
+    assert output.shape == (1000, 6)
+    assert re.findall(r"(\w+)\.onnx'?: the default `iou`", capsys.readouterr().err) == ["between"]
+
+
 def test_stated_shape_takes_tensors(tmp_path: Path) -> None:
     file = save_detector(tmp_path / "best.onnx", (64, 64), dynamic=True)
     spec = generate_spec(tmp_path, file, shapes={"images": [3, 96, 96]})

@@ -22,6 +22,11 @@ _DEFAULT_MAX_BOXES = 300
 _MAX_CHANNELS = 4
 _ULTRALYTICS_SCORE_THRESHOLD = 0.25
 """Its default for predictions. An end-to-end head returns its best candidates, however low their scores."""
+_ULTRALYTICS_NMS_THRESHOLD = 0.5
+_ULTRALYTICS_MAX_BOXES = 1000
+_LAST_WITH_FORMER_DEFAULTS = (8, 4, 190)
+_FIRST_WITH_CURRENT_DEFAULTS = (8, 4, 255)
+"""Between these releases, Ultralytics changed `iou` from 0.7, which is the runtime's default, and `max_det`."""
 _RELATIVE_LAYOUTS = (DetectionLayout.DETR, DetectionLayout.DEFORMABLE_DETR)
 """Layouts whose coordinates are fractions of the image size. The others are in pixels."""
 
@@ -41,6 +46,7 @@ def build_detections(
 
     layouts = [detector.task.layout for detector in detectors]
     settings = _list_settings(models, layouts, evidence.input_shape)
+    _report_uncertain_defaults(models, settings, decisions)
     common_settings = settings[layouts.index(most_common(layouts))]
     members = []
     for model, detector, own_classes, own_settings in zip(models, detectors, classes.by_member, settings, strict=True):
@@ -82,9 +88,30 @@ def _list_settings(
             settings.append({"layout": layout, "imageSize": image_size})
         elif layout is DetectionLayout.BOXES and model.ultralytics is not None:
             settings.append({"layout": layout, "scoreThreshold": _ULTRALYTICS_SCORE_THRESHOLD})
+        elif layout is DetectionLayout.YOLO_V8 and _has_current_defaults(model):
+            settings.append({"layout": layout, "nmsThreshold": _ULTRALYTICS_NMS_THRESHOLD})
         else:
             settings.append({"layout": layout})
     return settings
+
+
+def _has_current_defaults(model: InspectedModel) -> bool:
+    return model.ultralytics is not None and model.ultralytics.release > _LAST_WITH_FORMER_DEFAULTS
+
+
+def _report_uncertain_defaults(
+    models: Sequence[InspectedModel], settings: Sequence[dict[str, object]], decisions: Decisions
+) -> None:
+    files = []
+    for model, own_settings in zip(models, settings, strict=True):
+        is_certain = model.ultralytics is not None and model.ultralytics.release >= _FIRST_WITH_CURRENT_DEFAULTS
+        if "nmsThreshold" in own_settings and not is_certain:
+            files.append(model.file)
+    if files:
+        decisions.add(
+            f"{format_names(files)}: the default `iou` of this release of Ultralytics may still be 0.7; "
+            "if `verify` finds a difference, remove `detection.nmsThreshold`"
+        )
 
 
 def _find_image_size(input_shape: tuple[int, ...]) -> tuple[int, ...] | None:
@@ -115,4 +142,6 @@ def _count_boxes(models: Sequence[InspectedModel], detectors: Sequence[DetectorD
         if detector.task.layout is DetectionLayout.BOXES:
             first_index = next(iter(detector.indices.values()))
             count = max(count, row_shape(model.sample.outputs[first_index])[0])
+        elif _has_current_defaults(model):
+            count = max(count, _ULTRALYTICS_MAX_BOXES)
     return count
