@@ -532,15 +532,17 @@ def _expose_categorical_booster(
     without_encoder = copy(last)
     without_encoder._preprocessor = None
     vars(without_encoder).pop("feature_names_in_", None)
-    # The library casts codes to one byte. Only the rows that verify an engine have larger ones.
-    limits = np.where(last._is_categorical_remapped, np.iinfo(np.uint8).max, np.inf)
+    # The library casts codes to one byte. Only the rows that verify an engine have larger or negative ones.
+    is_categorical = last._is_categorical_remapped
+    limits = np.where(is_categorical, np.iinfo(np.uint8).max, np.inf)
 
     def transform(frame: Any) -> Array:
         features = convert(frame) if head is None else head.transform(convert(frame))
         return np.ascontiguousarray(last._preprocess_X(features, reset=False), np.float64)
 
     def predict(matrix: Array) -> Array:
-        return stack_predictions(getattr(without_encoder, method)(np.minimum(matrix, limits)))
+        codes = np.where(is_categorical & (matrix < 0), np.nan, np.minimum(matrix, limits))
+        return stack_predictions(getattr(without_encoder, method)(codes))
 
     return replace(estimator, predict=predict, transform=transform, read_forest=partial(_read_forest, last))
 

@@ -117,7 +117,8 @@ def test_encoder_after_own_code_has_a_kernel_with_the_librarys_results(encoder, 
     with patch.object(type(encoder), "_check_X", autospec=True, side_effect=type(encoder)._check_X) as library_check:
         (predictions,) = served.model.predict([rows])
 
-    np.testing.assert_array_equal(predictions[:, 0], model.predict(rows))
+    # Since scikit-learn 1.10, the library's codes are column-major, so BLAS rounds their products differently.
+    np.testing.assert_allclose(predictions[:, 0], model.predict(rows), rtol=0, atol=1e-14)
     assert not library_check.called
 
 

@@ -256,6 +256,13 @@ def test_text_pipeline_takes_a_list_of_texts(options):
     assert_served(init_pickle(model, *options), rows[["review"]], model.predict_proba(texts))
 
 
+def test_xgboost_serves_categories_beyond_ascii(tmp_path):
+    frame = FRAME[["debt", "city"]].astype({"city": "category"})
+    model = fit_booster("XGBoost", frame)
+    assert_served(init_table(save(model, tmp_path), "--data", "rows.csv"), frame, predict(model, frame))
+
+
+@pytest.mark.image_python  # its XGBoost cuts them, unlike later ones
 def test_xgboost_gets_the_categories_that_its_file_has_cut(tmp_path):
     frame = FRAME[["debt", "city"]].astype({"city": "category"})
     model = fit_booster("XGBoost", frame)
