@@ -6,7 +6,7 @@ import asyncio
 import queue
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 import numpy as np
@@ -122,7 +122,8 @@ def relayed(port: int) -> Iterator[tuple[int, bytearray]]:
     loop, stop = asyncio.new_event_loop(), asyncio.Event()
 
     async def main() -> None:
-        async with await asyncio.start_server(connected, "127.0.0.1", 0) as server:
+        # `async with` would wait for the connections that the head keeps alive.
+        with closing(await asyncio.start_server(connected, "127.0.0.1", 0)) as server:
             ports.put(server.sockets[0].getsockname()[1])
             await stop.wait()
 
