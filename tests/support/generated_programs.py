@@ -151,7 +151,7 @@ import asyncio, collections, contextlib, gzip, json, logging, logging.handlers, 
 from pathlib import Path
 """
 _PLAIN = """
-import asyncio, inspect, json, sys, infer
+import asyncio, gzip, inspect, json, sys, infer
 
 async def main():
     for line in sys.stdin:
@@ -160,6 +160,9 @@ async def main():
     await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
 
 asyncio.run(main())
+for value in vars(infer).values():  # Python 3.14 loses the end of a compressed file that is open when it exits
+    if isinstance(getattr(value, "buffer", None), gzip.GzipFile):
+        value.close()
 """
 SAMPLE = [{"customer": f"sample-{row}", "amount": 10.5 * row} for row in range(5)]
 
