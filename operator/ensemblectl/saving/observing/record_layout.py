@@ -166,13 +166,23 @@ def _extend_categories(plain: PlainEnsemble, run: EnsembleRun, layout: Record) -
     for column in layout.columns:
         can_extend = False
         if column.categories is not None and not column.is_ordered:
-            can_extend = bool(plain.prober.attempt(_is_same_with_another_category, plain, run, column))
+            can_extend = _can_extend(plain, run, column)
         columns.append(column.model_copy(update={"extends_categories": can_extend}))
     return layout.model_copy(update={"columns": tuple(columns)})
 
 
-def _is_same_with_another_category(plain: PlainEnsemble, run: EnsembleRun, column: Column) -> bool:
-    frame = run.sample.frame.copy()
+def _can_extend(plain: PlainEnsemble, run: EnsembleRun, column: Column) -> bool:
+    categories = list(list_categories(column))
     other = "another category" if column.type.needs_text else -987654321
-    frame[column.name] = frame[column.name].cat.set_categories([other, *list_categories(column)])
+    is_same = plain.prober.attempt(_is_same_with_categories, plain, run, column, [other, *categories])
+    is_rejected = is_same is None
+    if is_rejected:
+        # XGBoost rejects a dtype with an unknown category. Such a value must reach it, and not become a missing one.
+        is_same = plain.prober.attempt(_is_same_with_categories, plain, run, column, categories[::-1])
+    return bool(is_same)
+
+
+def _is_same_with_categories(plain: PlainEnsemble, run: EnsembleRun, column: Column, categories: list[Any]) -> bool:
+    frame = run.sample.frame.copy()
+    frame[column.name] = frame[column.name].cat.set_categories(categories)
     return is_same_run(run, plain.run(Sample(frame, run.sample.records)))
