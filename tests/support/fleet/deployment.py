@@ -42,6 +42,10 @@ class Deployment:
         self._replicas = replicas
         self._revision = f"{image}-{memory}"
         self._templates[self._revision] = spec
+        # By default, kube-scheduler spreads the pods of a ReplicaSet.
+        term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"revision": self._revision}}}
+        preferences = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": term}]}
+        spec.setdefault("affinity", {})["podAntiAffinity"] = preferences
         self._sizes.setdefault(self._revision, 0)
         budget = {"minAvailable": replicas - 1, "selector": {"matchLabels": {"app": self._name}}}
         metadata = {"namespace": self._name, "name": self._name}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -178,10 +179,11 @@ class Nodes:
                 self._run(pod, container)
 
     def schedule(self, pod: Body) -> None:
-        """Bind a pod to the first machine that has its resources, or else mark it as unschedulable."""
+        """Bind a pod to the first machine with its resources and the fewest siblings, or mark it as unschedulable."""
         gpus, millis = _get_requests(pod)
         memory = get_amount(pod, "memory")
-        for machine in self.machines.values():
+        siblings = self._count_siblings(pod)
+        for machine in sorted(self.machines.values(), key=lambda machine: siblings[machine.name]):
             free_gpus = self.list_free_gpus(machine)
             if self._admits(machine, pod) and gpus <= len(free_gpus) and self.has_capacity(machine, millis, memory):
                 due = self._api.seconds + START_SECONDS
@@ -200,6 +202,20 @@ class Nodes:
         return millis <= parse_quantity(allocatable["cpu"], per=1000) and memory_bytes <= parse_quantity(
             allocatable["memory"]
         )
+
+    def _count_siblings(self, pod: Body) -> Counter[str]:
+        """Count by node the pods that a pod's preferred anti-affinity selects."""
+        anti_affinity = pod["spec"].get("affinity", {}).get("podAntiAffinity", {})
+        siblings: Counter[str] = Counter()
+        for preference in anti_affinity.get("preferredDuringSchedulingIgnoredDuringExecution", ()):
+            term = preference["podAffinityTerm"]
+            if term["topologyKey"] != "kubernetes.io/hostname":
+                continue
+            for other in self._api.list_objects("Pod", pod["metadata"]["namespace"]):
+                is_selected = term["labelSelector"]["matchLabels"].items() <= other["metadata"]["labels"].items()
+                if is_selected and "nodeName" in other["spec"]:
+                    siblings[other["spec"]["nodeName"]] += 1
+        return siblings
 
     def _admits(self, machine: Machine, pod: Body) -> bool:
         taints = {taint["key"] for taint in self._api.objects["Node", "", machine.name]["spec"].get("taints", ())}

@@ -29,7 +29,7 @@ GPU_FAULTS = {
     2355: "an eviction stays blocked",
 }
 """By seed, what that release violates on GPU nodes."""
-REGRESSION_SEEDS = (1042, 1050, 5003, 6077, 6126, 7133, 92202, 92398, 124163, 135055, 135279)
+REGRESSION_SEEDS = (1042, 1050, 5003, 6077, 6126, 7133, 92202, 92398, 124163, 135055, 135279, 150156)
 """These have found faults too."""
 DIFFERENTIAL_SEEDS = sorted({*range(FIRST_SEED, FIRST_SEED + 6), *PLAIN_SEEDS, *GPU_FAULTS, *REGRESSION_SEEDS})
 PREEMPTION_HISTORY = """
