@@ -14,6 +14,8 @@ Release = tuple[int, ...]
 
 NEWEST_KNOWN_RELEASE = (3, 5)
 """`_list_new_parts` covers the changes up to this release."""
+FIRST_WITH_BYTE_OFFSETS = (3, 4)
+"""Earlier releases cut the names of categories beyond ASCII; see `tables.xgboost_categories`."""
 
 _JSON_VERSION = re.compile(rb'"version"\s*:\s*\[\s*(\d{1,3}),\s*(\d{1,3}),\s*(\d{1,3})\s*\]')
 UBJSON_VERSION = re.compile(rb"\x07version\[#L\0{7}\x03i(.)i(.)i(.)\}", re.DOTALL)
@@ -52,8 +54,8 @@ def _list_new_parts(content: bytes) -> Iterator[tuple[Release, str]]:
     writer = read_writer_release(content)
     if writer >= (3, 5) and contains(b"utf8_bytes" + _ARRAY_VALUE):
         yield (3, 5), "categories"
-    if writer >= (3, 4) and _has_non_ascii_categories(content):
-        yield (3, 4), "categories"
+    if writer >= FIRST_WITH_BYTE_OFFSETS and _has_non_ascii_categories(content):
+        yield FIRST_WITH_BYTE_OFFSETS, "categories"
     if writer >= (3, 4) and contains(b"quantile_alpha" + _STRING_VALUE + rb"[\[(][-\d.eE ]+,"):
         yield (3, 4), "sorted quantiles"
     if writer >= (3, 3) and contains(b"weight_drop" + _ARRAY_VALUE):

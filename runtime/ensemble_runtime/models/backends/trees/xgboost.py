@@ -17,6 +17,7 @@ from ensemble_runtime.config.pins import IMAGE_REMEDY, format_release, parse_rel
 from ensemble_runtime.data.tables.columns import format_names
 from ensemble_runtime.data.tables.xgboost_categories import read_stand_ins
 from ensemble_runtime.data.versions.xgboost_files import (
+    FIRST_WITH_BYTE_OFFSETS,
     NEWEST_KNOWN_RELEASE,
     Release,
     explain_misreading,
@@ -54,8 +55,6 @@ _CATEGORY_DTYPES = {9: "i1", 10: "u1", 11: "i2", 12: "u2", 13: "i4", 14: "u4", 1
 _OWN_ATTRIBUTES = ("best_iteration", "best_score", "best_ntree_limit", "best_msg", "scikit_learn")
 _LAYOUT_ERRORS = (AttributeError, KeyError, TypeError)
 """Reading a loaded model raises these if its library has renamed a field. Damaged trees raise a ValueError."""
-_FIRST_WITH_BYTE_OFFSETS = (3, 4)
-"""Earlier releases cut the names of categories beyond ASCII; see `tables.xgboost_categories`."""
 _FIRST_WITH_SORTED_QUANTILES = (3, 4)
 
 
@@ -137,7 +136,7 @@ def wrap_booster(booster: Any, threads: int, missing: float = np.nan, writer: Re
 
 def _can_encode_frames(features: list[Feature], installed: Release) -> bool:
     """Return whether the library finds the categories of a DataFrame. Newer releases do not match cut names."""
-    if installed >= _FIRST_WITH_BYTE_OFFSETS and any(feature.damaged_categories for feature in features):
+    if installed >= FIRST_WITH_BYTE_OFFSETS and any(feature.damaged_categories for feature in features):
         return False
     return any(feature.use is FeatureUse.CODE for feature in features)
 
@@ -212,7 +211,7 @@ def _read_categorical(name: str, encoding: Mapping[str, Any], writer: Release) -
     if "offsets" not in encoding:
         return Feature(name, FeatureUse.CODE, values, _CATEGORY_DTYPES.get(encoding.get("type", 0)))
     content = bytes(value % 256 for value in values)
-    if writer >= _FIRST_WITH_BYTE_OFFSETS:
+    if writer >= FIRST_WITH_BYTE_OFFSETS:
         with suppress(UnicodeDecodeError):  # An earlier release may have trained the model.
             names = [content[start:end].decode() for start, end in pairwise(encoding["offsets"])]
             return Feature(name, FeatureUse.CODE, names)

@@ -11,6 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.config.pins import parse_release
+from ensemble_runtime.data.versions.xgboost_files import FIRST_WITH_BYTE_OFFSETS, Release, read_writer_release
 from ensemblectl.checking.verify.references.libraries.base import Array, Outputs, spell_classes
 from ensemblectl.checking.verify.references.libraries.frames import Frame, to_training_dtype
 
@@ -58,8 +60,8 @@ def load_xgboost(path: Path) -> TableModel:
     """Load a file that an estimator or a booster has saved."""
     import xgboost
 
-    content = bytearray(path.read_bytes())  # a file in the cache has no suffix that names its format
-    return wrap_xgboost(xgboost.Booster(model_file=content))
+    content = path.read_bytes()  # a file in the cache has no suffix that names its format
+    return wrap_xgboost(xgboost.Booster(model_file=bytearray(content)), read_writer_release(content))
 
 
 def _read_objective(booster: Any) -> str:
@@ -98,14 +100,14 @@ def _list_booster_calls(booster: Any, to_table: Callable[[Frame], Any]) -> dict[
     return {f"early stopping: the server uses {int(best) + 1} rounds, and `Booster.predict` all {rounds}": predict}
 
 
-def wrap_xgboost(model: Any) -> TableModel:
-    """Describe an estimator or a booster."""
+def wrap_xgboost(model: Any, writer: Release = ()) -> TableModel:
+    """Describe an estimator or a booster. `writer` is the release that has saved it; by default, the installed one."""
     import xgboost
 
     is_booster = isinstance(model, xgboost.Booster)
     booster = model if is_booster else model.get_booster()
     estimator = _to_estimator(booster) if is_booster else model
-    categories = _read_xgboost_categories(booster)
+    categories = _read_xgboost_categories(booster, writer or parse_release(xgboost.__version__))
     categorical = [i for i, kind in enumerate(booster.feature_types or ()) if kind == "c"]
 
     def to_table(frame: Frame) -> Any:
@@ -133,7 +135,7 @@ def wrap_xgboost(model: Any) -> TableModel:
     )
 
 
-def _read_xgboost_categories(booster: Any) -> dict[int, list[Any]]:
+def _read_xgboost_categories(booster: Any, writer: Release) -> dict[int, list[Any]]:
     """Return the categories by feature, as far as the library can export them."""
     try:
         exported = booster.get_categories(export_to_arrow=True).to_arrow()
@@ -141,17 +143,17 @@ def _read_xgboost_categories(booster: Any) -> dict[int, list[Any]]:
         return {}
     categories = {}
     for i, (_, values) in enumerate(exported or ()):
-        # XGBoost 3.2 cuts strings beyond ASCII at wrong offsets.
-        if values is not None and _is_intact(values):
+        if values is not None and _is_intact(values, writer):
             categories[i] = values.to_pylist()
     return categories
 
 
-def _is_intact(categories: Any) -> bool:
+def _is_intact(categories: Any, writer: Release) -> bool:
     try:
-        return all(str(value).isascii() for value in categories.to_pylist())
-    except ValueError:
+        names = categories.to_pylist()
+    except ValueError:  # a name was cut within a character
         return False
+    return writer >= FIRST_WITH_BYTE_OFFSETS or all(str(name).isascii() for name in names)
 
 
 def load_lightgbm(path: Path) -> TableModel:
