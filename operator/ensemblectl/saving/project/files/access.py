@@ -7,6 +7,7 @@ its content before the first of them wrote it, which is what the folder must get
 from __future__ import annotations
 
 import os
+import re
 import sys
 import threading
 from collections import Counter, defaultdict
@@ -35,6 +36,7 @@ _MAX_INSPECTIONS = 512
 _MAX_ITEMS = 256
 _MAX_PATH_CHARACTERS = 1024
 _MAX_TEXTS = 200_000
+_SHELL_WORD = re.compile(r"""[^\s"'<>|&;=()]+""")
 # fmt: off
 _COMPILED_LOADERS = frozenset((
     "catboost", "faiss", "fasttext", "h5py", "lightgbm", "onnxruntime", "openvino", "pyarrow", "safetensors",
@@ -142,6 +144,8 @@ class AccessRecorder:
         self._inspections = Counter[object]()
         self._paths: dict[tuple[str, bool], str | None] = {}
         """By a text and whether it was passed to a library: its absolute path, if it is one."""
+        self._command_stamps: dict[str, Stamp] = {}
+        """By each path that a command may have named: its state before the first such command."""
         self._thread = threading.local()
 
     @contextmanager
@@ -158,6 +162,7 @@ class AccessRecorder:
         finally:
             sys.settrace(None)
             threading.settrace(None)
+            self._add_command_outputs()
 
     def _handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if getattr(self._thread, "is_busy", False):  # the history reads a file
@@ -177,6 +182,28 @@ class AccessRecorder:
             self._add_read(_to_absolute(arguments[0] or "."))
         elif event == "pickle.find_class":
             self.accesses.modules.add(arguments[0])
+        elif event == "subprocess.Popen":
+            self._add_command(arguments[1], folder=arguments[2] or ".")
+        elif event == "os.system":
+            self._add_command(arguments, folder=".")
+
+    def _add_command(self, arguments: Iterable[Any], folder: Any) -> None:
+        """Watch each word of a record's command as a path, because no event shows what a child process writes."""
+        history = self.accesses.history
+        if history.call == IMPORT or is_library_housekeeping():
+            return
+        for argument in map(os.fsdecode, islice(arguments, _MAX_ITEMS)):
+            for word in (argument, *_SHELL_WORD.findall(argument)):
+                if len(word) > _MAX_PATH_CHARACTERS or len(self._command_stamps) >= _MAX_TEXTS:
+                    continue
+                path = _to_absolute(Path(os.fsdecode(folder), word))
+                self._command_stamps.setdefault(path, stamp_file(path))
+                history.mentions[path].add(history.call)
+
+    def _add_command_outputs(self) -> None:
+        for path, stamp in list(self._command_stamps.items()):
+            if stamp_file(path) != stamp and Path(path).is_file():
+                self.accesses.named.add(path)
 
     def _add_opened(self, name: Any, flags: int, *, is_written: bool) -> None:
         if isinstance(name, int):  # a file descriptor

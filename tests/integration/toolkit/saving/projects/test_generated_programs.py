@@ -63,3 +63,7 @@ def test_project_with_a_file_in_each_place(tmp_path):
 def test_live_function_with_open_files_and_loggers(tmp_path):
     names = ["buffer", "connection", "root_log", "rotating_log", "blocklist", "receipts", "variable"]
     assert_same_behavior(tmp_path, Program([(name, "absolute") for name in names], is_live=True), 0)
+
+
+def test_file_that_a_child_process_writes_under_a_computed_name_is_not_stored(tmp_path):
+    assert_same_behavior(tmp_path, Program([("child", "beside"), ("append", "beside")]), 0)
