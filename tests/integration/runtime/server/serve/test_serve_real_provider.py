@@ -158,6 +158,7 @@ def test_warm_server_builds_no_plans_in_any_layout(ensemble, layout):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("image", ["cuda12"])  # from 1.32, the provider keeps the plans of both sizes
 def test_server_without_graphs_returns_to_a_small_batch_size(ensemble):
     ensemble.add_member("eager", CONVOLUTIONS, {"pin": [EAGER], "disable": [GRAPHS]})
     ensemble.start()
