@@ -182,23 +182,17 @@ class AccessRecorder:
             self._add_read(_to_absolute(arguments[0] or "."))
         elif event == "pickle.find_class":
             self.accesses.modules.add(arguments[0])
-        elif event == "subprocess.Popen":
-            self._add_command(arguments[1], folder=arguments[2] or ".")
-        elif event == "os.system":
-            self._add_command(arguments, folder=".")
+        elif event in ("subprocess.Popen", "os.system"):
+            self._add_command(_list_command_paths(event, arguments))
 
-    def _add_command(self, arguments: Iterable[Any], folder: Any) -> None:
+    def _add_command(self, paths: Iterable[str]) -> None:
         """Watch each word of a record's command as a path, because no event shows what a child process writes."""
         history = self.accesses.history
         if history.call == IMPORT or is_library_housekeeping():
             return
-        for argument in map(os.fsdecode, islice(arguments, _MAX_ITEMS)):
-            for word in (argument, *_SHELL_WORD.findall(argument)):
-                if len(word) > _MAX_PATH_CHARACTERS or len(self._command_stamps) >= _MAX_TEXTS:
-                    continue
-                path = _to_absolute(Path(os.fsdecode(folder), word))
-                self._command_stamps.setdefault(path, stamp_file(path))
-                history.mentions[path].add(history.call)
+        for path in islice(paths, _MAX_TEXTS - len(self._command_stamps)):
+            self._command_stamps.setdefault(path, stamp_file(path))
+            history.mentions[path].add(history.call)
 
     def _add_command_outputs(self) -> None:
         for path, stamp in list(self._command_stamps.items()):
@@ -324,6 +318,15 @@ def _list_texts(values: list[Any]) -> Iterator[str]:
             if issubclass(type(item), str | PurePath):
                 with suppress(AttributeError):  # a path that is still being constructed
                     yield os.fspath(item)
+
+
+def _list_command_paths(event: str, arguments: tuple[Any, ...]) -> Iterator[str]:
+    """Yield each argument of a child process as a path, and its words too, because a shell may split it."""
+    command, folder = (arguments, None) if event == "os.system" else arguments[1:3]
+    for argument in map(os.fsdecode, islice(command, _MAX_ITEMS)):
+        for word in (argument, *_SHELL_WORD.findall(argument)):
+            if len(word) <= _MAX_PATH_CHARACTERS:
+                yield _to_absolute(Path(os.fsdecode(folder or "."), word))
 
 
 def _to_absolute(name: Any) -> str:
