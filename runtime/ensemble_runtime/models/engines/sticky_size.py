@@ -1,7 +1,8 @@
 """Selects the padded batch size for a model that keeps the cuDNN plans of only one shape.
 
-ONNX Runtime's convolutions do so. Each change of the batch size plans all of them again, which takes many times as
-long as a batch. A session for each size would avoid that, but would hold the weights and the activations again.
+ONNX Runtime's convolutions do so before release 1.32. Each change of the batch size plans all of them again, which
+takes many times as long as a batch. A session for each size would avoid that, but would hold the weights and the
+activations again.
 """
 
 from __future__ import annotations
