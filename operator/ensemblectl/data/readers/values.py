@@ -59,7 +59,7 @@ def convert_array(array: Array, *, is_text: bool = False, is_typed: bool = False
     """Replace the markers of missing values in a NumPy array."""
     is_masked = np.ma.is_masked(array)
     if array.dtype.kind in "Mm":
-        return np.asarray(np.ma.filled(array, np.array("NaT", array.dtype)))
+        return np.asarray(np.ma.filled(array, array.dtype.type("NaT", np.datetime_data(array.dtype))))
     if array.dtype != object and not is_masked:
         return np.asarray(array)
     if array.dtype.kind == "f" and not is_text:
