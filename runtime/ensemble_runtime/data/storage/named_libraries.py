@@ -33,13 +33,18 @@ def list_named_libraries(files: Iterable[tuple[ModelSource, Path]]) -> tuple[str
                 with zipfile.ZipFile(path) as archive:
                     user_modules |= _list_importable_names(archive.namelist())
                     modules += _list_archive_modules(archive, user_modules)
-            elif source.allow_code and path.is_file() and path.stat().st_size <= _MAX_BYTES:
+            elif source.allow_code and _is_small_script(source, path):
                 modules += _list_leading_imports(path.read_bytes(), user_modules)
             elif source.allow_pickle:
                 modules += list_pickled_modules(path)
     excluded = user_modules | sys.stdlib_module_names
     names = filter(_MODULE_NAME.fullmatch, dict.fromkeys(modules))
     return tuple(name for name in names if name.partition(".")[0] not in excluded)[:_MAX_MODULES]
+
+
+def _is_small_script(source: ModelSource, path: Path) -> bool:
+    """Go by the name, because a project's JSON models are valid Python too, and parsing those takes seconds."""
+    return source.uri.endswith(".py") and path.is_file() and path.stat().st_size <= _MAX_BYTES
 
 
 def _list_importable_names(files: Iterable[str]) -> set[str]:

@@ -40,6 +40,15 @@ def test_archive_names_its_libraries(entries, expected, tmp_path):
     assert list_named_libraries([(CODE, write_zip(tmp_path / "m.zip", entries))]) == expected
 
 
+@pytest.mark.parametrize(("name", "expected"), [("model.py", ("torch",)), ("trees.json", ()), ("40328c04", ())])
+def test_only_a_script_is_parsed(name, expected, tmp_path):
+    cached = tmp_path / "download"
+    cached.write_text("import torch")
+    source = ModelSource.model_construct(uri=f"s3://models/{name}", allow_code=True)
+
+    assert list_named_libraries([(source, cached)]) == expected
+
+
 def test_file_names_nothing_without_its_opt_in(tmp_path):
     archive = write_zip(tmp_path / "m.zip", {"model.py": "import torch"})
     pickled = tmp_path / "m.pkl"
