@@ -43,7 +43,10 @@ def list_named_libraries(files: Iterable[tuple[ModelSource, Path]]) -> tuple[str
 
 
 def _is_small_script(source: ModelSource, path: Path) -> bool:
-    """Go by the name, because a project's JSON models are valid Python too, and parsing those takes seconds."""
+    """Return whether a file is Python source that is small enough to parse.
+
+    The suffix decides, because a JSON model is a valid Python expression too, and parsing it can take seconds.
+    """
     return source.uri.endswith(".py") and path.is_file() and path.stat().st_size <= _MAX_BYTES
 
 
