@@ -12,7 +12,9 @@ theme:
     - {media: "(prefers-color-scheme: dark)", scheme: slate}
 
 extra_css: [site.css]
-plugins: [search]
+plugins:
+  # Punctuation separates words too. Lunr can confuse terms such as `input=N,N`, and each prefix of them then finds nothing.
+  - search: {separator: '[\s\-,:!=\[\](){}"`]+|\.(?!\d)'}
 
 markdown_extensions:
   - pymdownx.highlight: {pygments_lang_class: true}

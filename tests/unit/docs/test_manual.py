@@ -28,7 +28,7 @@ FEATURES = {
     "lifecycle/retrain/shadow/": ["shadow", "canary", "A/B"],
     "lifecycle/extend/python-members/": ["preprocess"],
     "lifecycle/deploy/secure-the-gateway/": ["API key", "authentication", "TLS", "CORS", "rate limit"],
-    "lifecycle/deploy/autoscale/": ["HPA", "autoscal"],
+    "lifecycle/deploy/autoscale/": ["HPA", "autoscal", "scale to zero"],
     "lifecycle/cluster/install/": ["leader election", "air-gap", "Dynamic Resource Allocation"],
     "lifecycle/retrain/rollouts/": ["zero-downtime", "rolling update", "rollback"],
     "lifecycle/serve/operations/": ["graceful"],
