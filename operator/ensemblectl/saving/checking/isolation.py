@@ -20,10 +20,11 @@ import ensemble_runtime
 import ensemblectl
 from ensemble_runtime.commands.base import DEFAULT_CACHE
 from ensemble_runtime.config.transforms.functions import REHEARSAL_VARIABLE
+from ensemble_runtime.util.installed_files import list_installed_entries
 from ensemblectl.saving.checking import namespaces
 
 _TRIAL_SECONDS = 60.0
-_INSTALLED_FOLDERS = [folder for folder in sys.path if folder.endswith(("-packages", ".zip", "lib-dynload"))]
+_INITIAL_IMPORT_PATHS = tuple(filter(None, sys.path))
 """They are read before a project has changed `sys.path`."""
 
 
@@ -75,7 +76,12 @@ def prepare_python(
 
 
 def _isolate(command: Sequence[str], isolation: Isolation, needed: Sequence[Path]) -> list[str]:
-    kept = [*needed, *isolation.external, *_list_own_folders(isolation.environment)]
+    kept = [
+        *needed,
+        *isolation.external,
+        *_list_own_folders(isolation.environment),
+        *_list_package_folders(isolation.hidden),
+    ]
     paths = {"hidden": _resolve(isolation.hidden), "kept": _resolve(kept), "links": _list_links(kept)}
     return [sys.executable, "-I", "-S", namespaces.__file__, json.dumps(paths), *command]
 
@@ -99,12 +105,24 @@ def _list_links(paths: Sequence[Path]) -> dict[str, str]:
 
 
 def _list_own_folders(environment: Mapping[str, str]) -> list[Path]:
-    """Return those of the interpreter and its packages, and those in which the server keeps its own files."""
+    """Return those of the interpreter and of this product, and those in which the server keeps its own files."""
     DEFAULT_CACHE.parent.mkdir(parents=True, exist_ok=True)
     packages = [next(iter(package.__path__)) for package in (ensemble_operator, ensemble_runtime, ensemblectl)]
     libraries = filter(None, environment.get("LD_LIBRARY_PATH", "").split(":"))
-    folders = [sys.prefix, sys.base_prefix, *_INSTALLED_FOLDERS, *packages, *libraries, tempfile.gettempdir()]
+    folders = [sys.prefix, sys.base_prefix, *packages, *libraries, tempfile.gettempdir()]
     return [*map(Path, folders), DEFAULT_CACHE.parent]
+
+
+def _list_package_folders(hidden: Sequence[Path]) -> list[Path]:
+    """Return the import paths with installed packages. A project stays hidden after `pip install --target .`."""
+    originals = _resolve(hidden)
+    folders = []
+    for folder in map(Path, _INITIAL_IMPORT_PATHS):
+        has_usual_name = folder.name.endswith(("-packages", ".zip", "lib-dynload"))
+        is_original = str(folder.resolve()) in originals
+        if has_usual_name or (list_installed_entries(folder) and not is_original):
+            folders.append(folder)
+    return folders
 
 
 def _find_obstacle(isolation: Isolation) -> str | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sysconfig
 import tempfile
 import threading
 from collections import Counter
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from ensemble_runtime.util.installed_files import is_installed_file
 from ensemblectl.saving.packing.audit import (
     is_import_frame,
     is_library_housekeeping,
@@ -23,8 +23,8 @@ from ensemblectl.saving.packing.audit import (
 from ensemblectl.saving.reading.project import UsedPaths
 
 _MAX_PATHS = 4096
-_SYSTEM_FOLDERS = ("/dev", "/proc", "/sys", "/etc/localtime", "/etc/ssl", sysconfig.get_path("stdlib"))
-_LIBRARY_FOLDERS = {"site-packages", "dist-packages", "__pycache__", "zoneinfo"}
+_SYSTEM_FOLDERS = ("/dev", "/proc", "/sys", "/etc/localtime", "/etc/ssl")
+_LIBRARY_FOLDERS = {"__pycache__", "zoneinfo"}
 _DATABASE_SUFFIXES = ("", "-wal", "-journal")
 
 Stamp = tuple[tuple[int, int] | None, ...]
@@ -144,6 +144,6 @@ def select_user_files(paths: Iterable[str]) -> set[Path]:
         if is_code or any(map(path.is_relative_to, _SYSTEM_FOLDERS)):
             continue
         with suppress(OSError):  # a text may be too long for a path
-            if path.is_file():
+            if path.is_file() and not is_installed_file(path):
                 files.add(path)
     return files

@@ -6,7 +6,6 @@ import dis
 import linecache
 import os
 import sys
-import sysconfig
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
@@ -18,12 +17,11 @@ import ensemble_operator
 import ensemble_runtime
 import ensemblectl
 from ensemble_runtime.config.pins import PYTHON, Pins, make_pins
+from ensemble_runtime.util.installed_files import PACKAGE_FOLDERS, is_installed_file
 from ensemblectl.saving.packing.installed import limit_pins, read_installation
 
 _OWN_PACKAGES = ("ensemble_operator", "ensemble_runtime", "ensemblectl")
 _OWN_FOLDERS = [next(iter(package.__path__)) for package in (ensemble_operator, ensemble_runtime, ensemblectl)]
-_PACKAGE_FOLDERS = {"site-packages", "dist-packages"}
-_STDLIB = sysconfig.get_path("stdlib")
 
 
 def is_user_module(module: object) -> bool:
@@ -55,23 +53,7 @@ def _is_user_location(name: str, location: object) -> bool:
     if f"{os.sep}site-packages{os.sep}" in location:  # each pickle asks this of thousands of modules
         return False
     path = Path(location)
-    is_installed = not _PACKAGE_FOLDERS.isdisjoint(path.parts) or path.is_relative_to(_STDLIB)
-    return not is_installed and path.suffix in (".py", "") and path.exists() and not _has_installer_record(path)
-
-
-@cache
-def _has_installer_record(path: Path) -> bool:
-    """Return whether an installer has written a file or a folder around it, as `pip install --target` does."""
-    return any(entry.name in _list_installed_entries(entry.parent) for entry in (path, *path.parents))
-
-
-@cache
-def _list_installed_entries(folder: Path) -> set[str]:
-    entries = set()
-    for record in folder.glob("*.dist-info/RECORD"):
-        for line in record.read_text(encoding="utf-8").splitlines():
-            entries.add(line.partition(",")[0].partition("/")[0])
-    return entries
+    return path.suffix in (".py", "") and path.exists() and not is_installed_file(path)
 
 
 def import_user_package(name: str) -> list[ModuleType]:
@@ -102,7 +84,9 @@ def list_names(function: FunctionType) -> set[str]:
     names: set[str] = set()
     for code in walk_code(function.__code__):
         names.update(code.co_names)
-        names.update(value for value in code.co_consts if isinstance(value, str) and value.isidentifier())
+        for value in code.co_consts:
+            if isinstance(value, str) and value.isidentifier():
+                names.add(value)
     return names
 
 
@@ -132,7 +116,7 @@ def read_source_lines(functions: Iterable[FunctionType]) -> dict[str, dict[int, 
 def shorten_filename(filename: str) -> str:
     """Remove the folder of a checkout or of a notebook's process, which would change the digest of equal code."""
     path = Path(filename)
-    if not path.is_absolute() or not _PACKAGE_FOLDERS.isdisjoint(path.parts):
+    if not path.is_absolute() or not PACKAGE_FOLDERS.isdisjoint(path.parts):
         return filename
     if path.parent.name.startswith("ipykernel_"):
         return path.name

@@ -14,8 +14,11 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
+
+from ensemble_runtime.util.installed_files import is_installed_file
 
 _DATE_METHODS = frozenset({"now", "today", "utcnow"})
 _DATE_WORDS = ("now", "today")
@@ -85,8 +88,7 @@ class ClockWatch:
             self.has_read_clock |= self._is_user_code(frame)
 
     def _is_user_code(self, frame: FrameType) -> bool:
-        is_installed = "-packages" in frame.f_code.co_filename
-        if is_installed and self._ignores_packages:
+        if self._ignores_packages and is_installed_file(Path(frame.f_code.co_filename)):
             return False
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         return package not in _LIBRARIES

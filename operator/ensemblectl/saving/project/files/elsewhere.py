@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import site
 import sys
-import sysconfig
 import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
@@ -13,6 +12,7 @@ from dataclasses import dataclass, field
 from itertools import filterfalse
 from pathlib import Path
 
+from ensemble_runtime.util.installed_files import is_installed_file
 from ensemblectl.saving.packing.user_code import is_own_file
 from ensemblectl.saving.project.files.access import Accesses
 from ensemblectl.saving.project.files.rules import is_credential
@@ -24,7 +24,6 @@ _SYSTEM_FOLDERS = ("/bin", "/etc", "/lib", "/lib64", "/sbin", "/System", "/Libra
 _PREFIX_FOLDERS = ("bin", "etc", "include", "lib", "lib64", "share")
 """A file in these comes along only if the project's own code has named it."""
 _SHARED_FOLDERS = ("/home", "/Users", "/mnt", "/media", "/opt", "/srv", "/usr", "/usr/local", "/var", "/var/log")
-_INSTALLED_PARTS = frozenset(("site-packages", "dist-packages", "__pycache__"))
 HUB_REPOSITORY_PREFIX = "models--"
 
 
@@ -89,7 +88,6 @@ class ProjectScope:
         self._named = set(map(Path, accesses.named))
         self._ignored = set(ignored)
         self._started_ns = started_ns
-        self._stdlib = Path(sysconfig.get_path("stdlib"))
         prefixes = {sys.prefix, sys.base_prefix, "/usr", "/usr/local"}
         self._system = [
             *map(Path, _SYSTEM_FOLDERS),
@@ -106,7 +104,7 @@ class ProjectScope:
 
     def is_outside(self, path: Path) -> bool:
         """Return whether a path is neither the project's, nor installed, nor temporary, nor describes the machine."""
-        is_installed = not _INSTALLED_PARTS.isdisjoint(path.parts) or path.is_relative_to(self._stdlib)
+        is_installed = "__pycache__" in path.parts or is_installed_file(path)
         is_of_machine = any(map(path.is_relative_to, _MACHINE_FOLDERS))
         is_of_machine |= path.parent == Path("/etc") and path.name in _MACHINE_FILES
         is_of_machine |= path.parent in self._library_folders and ".so" in path.suffixes

@@ -51,3 +51,16 @@ def test_only_code_that_reads_the_clock_is_reported(name):
 
     assert watch.has_read_clock == (name in READERS)
     assert sys.getprofile() is profiler
+
+
+@pytest.mark.parametrize("name", ["installed.py", "own.py"])
+def test_import_of_a_package_outside_site_packages_is_ignored(tmp_path, name):
+    (tmp_path / "acme-1.dist-info").mkdir()
+    (tmp_path / "acme-1.dist-info/RECORD").write_text("installed.py,,\n")
+    code = compile("import time; started = time.time()", tmp_path / name, "exec")
+    watch = ClockWatch()
+
+    with watch.observe(ignores_packages=True):
+        exec(code, {"__name__": "acme"})
+
+    assert watch.has_read_clock == (name == "own.py")
