@@ -169,11 +169,15 @@ def test_quoted_messages_occur_in_the_source() -> None:
     sources = [file.read_text() for file in SOURCES]
 
     def is_in_source(part: str) -> bool:
-        candidates = (source for source in sources if all(word in source for word in part.split()))
-        return any(part in string_literals(source) for source in candidates)
+        for source in sources:
+            has_all_words = all(word in source for word in part.split())  # parsing is slow
+            if has_all_words and part in string_literals(source):
+                return True
+        return False
 
     assert len(quotes) > 20
-    assert not [part for quote in quotes for part in quote.split("...") if not is_in_source(part.strip())]
+    parts = "...".join(quotes).split("...")
+    assert not [part for part in parts if not is_in_source(part.strip())]
 
 
 @functools.cache
@@ -181,7 +185,8 @@ def string_literals(source: str) -> str:
     """Return a module's string literals, without its docstrings."""
     nodes = list(ast.walk(ast.parse(source)))
     docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-    return "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
+    constants = [node for node in nodes if isinstance(node, ast.Constant)]
+    return "\n".join(str(node.value) for node in constants if node not in docstrings)
 
 
 def test_performance_page_quotes_recorded_figures() -> None:
