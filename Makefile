@@ -146,7 +146,7 @@ else
 	$(IMAGE_ENCLOSED) $(IMAGE_PYTEST) tests/cluster/machines
 endif
 
-test-full-image: image-venv ## Build the large images, with torch and with nnU-Net, and serve with them (root; 40 minutes, 30 GiB)
+test-full-image: image-venv ## Build the large images, with torch and with nnU-Net, and serve with them (root; 40 minutes, 50 GiB)
 	$(IMAGE_PYTEST) tests/cluster/slow_full_image.py
 	$(IMAGE_BIN)/python tests/support/downloads.py full-image
 	$(IMAGE_ENCLOSED) $(IMAGE_PYTEST) tests/cluster/machines/slow_nnunet_image.py
