@@ -121,7 +121,9 @@ def _read_metadata(name: str) -> str:
     """Return a file of the project's `.dist-info` folder, or an empty string."""
     from importlib import metadata  # slow to import, and only error messages need it
 
-    try:
-        return metadata.distribution(_PROJECT).read_text(name) or ""
-    except metadata.PackageNotFoundError:
-        return ""
+    for distribution in metadata.distributions(name=_PROJECT):
+        # `pip install .` leaves an egg-info in the clone, which comes first for a Python that starts there.
+        is_dist_info = distribution.read_text("METADATA") is not None
+        if is_dist_info:
+            return distribution.read_text(name) or ""
+    return ""

@@ -50,6 +50,17 @@ def test_checkout(dist_info: Path, tmp_path: Path, is_editable: bool, options: l
     assert shlex.split(suggest_extras("gpu", "torch")) == [*PIP, *options, f"{checkout}[gpu,torch]"]
 
 
+def test_remains_of_a_build_do_not_hide_the_installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = installation.list_requirements(["s3"])
+    remains = tmp_path / "clone" / "ensemblectl.egg-info"
+    remains.mkdir(parents=True)
+    (remains / "PKG-INFO").write_text(METADATA)
+    monkeypatch.syspath_prepend(remains.parent)
+
+    assert installation.list_requirements(["s3"]) == expected
+    assert expected != [".[s3]"]
+
+
 def test_wheel(dist_info: Path, tmp_path: Path) -> None:
     wheel = tmp_path / "ensemblectl-0.1.0-py3-none-any.whl"
     wheel.touch()
