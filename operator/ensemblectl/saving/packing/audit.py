@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from types import FrameType
 from typing import Any
 
@@ -41,11 +41,12 @@ def receive_audit_events(handler: AuditHandler) -> Iterator[None]:
 
 @cache
 def _add_hook() -> None:
-    sys.addaudithook(_dispatch_event)
+    # The hook outlives the variables of this module, which Python clears when it exits.
+    sys.addaudithook(partial(_dispatch_event, _handlers))
 
 
-def _dispatch_event(event: str, arguments: tuple[Any, ...]) -> None:
-    for handler in tuple(_handlers):
+def _dispatch_event(handlers: list[AuditHandler], event: str, arguments: tuple[Any, ...]) -> None:
+    for handler in handlers.copy():
         handler(event, arguments)
 
 
