@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import numpy as np
 import pytest
 
 from ensemble_runtime.models.devices.resources import read_process_memory
 from ensemblectl.checking.tuning import trials
 from ensemblectl.checking.tuning.trials import _time_warm_rows
+from support.doc_examples import ROOT
 from support.evaluation import make_config
 
 
@@ -47,13 +51,24 @@ def measure_retained_mebibytes(*_: object) -> float:
     return 128 - (allocated - read_process_memory()["RssAnon"]) / 2**20
 
 
-@pytest.mark.lengthy
-def test_trial_retains_freed_memory_as_a_server_does(monkeypatch, tmp_path) -> None:
-    """Otherwise each batch would pay for page faults that serving does not have."""
-    monkeypatch.setattr(trials, "_run_trial", measure_retained_mebibytes)
+def measure_in_a_trial(folder) -> float:
+    trials._run_trial = measure_retained_mebibytes
     config = make_config({"shape": [2]})
     trial = trials.Trial(config.members[0], None, np.arange(1))
-    (retained,) = trials.run_trials(config, tmp_path, [trial], lambda *_: None)
+    (retained,) = trials.run_trials(config, folder, [trial], lambda *_: None)
+    return retained
+
+
+@pytest.mark.lengthy
+def test_trial_retains_freed_memory_as_a_server_does(tmp_path) -> None:
+    """Otherwise each batch would pay for page faults that serving does not have.
+
+    It needs a new interpreter, as a command has. After a failed allocation in an earlier test, glibc would use a
+    secondary arena, which unmaps its empty heaps.
+    """
+    script = "import runpy, sys; print(runpy.run_path(sys.argv[1])['measure_in_a_trial'](sys.argv[2]))"
+    command = [sys.executable, "-c", script, __file__, tmp_path]
+    retained = float(subprocess.check_output(command, cwd=ROOT / "tests"))
     assert retained > 120
 
 
