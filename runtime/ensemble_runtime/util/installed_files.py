@@ -1,6 +1,6 @@
 """Distinguishes the files of Python and of installed packages from the user's own.
 
-The name of a folder does not settle that, because `pip install --target` accepts any. The records of the installer do.
+`pip install --target` writes into a folder of any name, so the installer's RECORD files are read too.
 """
 
 from __future__ import annotations

@@ -105,7 +105,7 @@ def _list_links(paths: Sequence[Path]) -> dict[str, str]:
 
 
 def _list_own_folders(environment: Mapping[str, str]) -> list[Path]:
-    """Return those of the interpreter and of this product, and those in which the server keeps its own files."""
+    """Return the folders of the interpreter, of this product, and of the server's own files."""
     DEFAULT_CACHE.parent.mkdir(parents=True, exist_ok=True)
     packages = [next(iter(package.__path__)) for package in (ensemble_operator, ensemble_runtime, ensemblectl)]
     libraries = filter(None, environment.get("LD_LIBRARY_PATH", "").split(":"))
@@ -115,12 +115,13 @@ def _list_own_folders(environment: Mapping[str, str]) -> list[Path]:
 
 def _list_package_folders(hidden: Sequence[Path]) -> list[Path]:
     """Return the import paths with installed packages. A project stays hidden after `pip install --target .`."""
-    originals = _resolve(hidden)
+    hidden_paths = _resolve(hidden)
     folders = []
     for folder in map(Path, _INITIAL_IMPORT_PATHS):
         has_usual_name = folder.name.endswith(("-packages", ".zip", "lib-dynload"))
-        is_original = str(folder.resolve()) in originals
-        if has_usual_name or (list_installed_entries(folder) and not is_original):
+        has_packages = bool(list_installed_entries(folder))
+        is_hidden = str(folder.resolve()) in hidden_paths
+        if has_usual_name or (has_packages and not is_hidden):
             folders.append(folder)
     return folders
 
