@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 from importlib.util import find_spec
 from pathlib import Path
@@ -57,6 +58,16 @@ def environment(folder: Path) -> dict[str, str]:
         "STUB_NVML_UUIDS": UUID,
         "STUB_OF_CUDA": str(cuda),
     }
+
+
+def install_environment(folder: Path) -> dict[str, str]:
+    """Like `environment`, with copies of the Python files as an installed package, so that `save` stores none."""
+    packages = folder / "site-packages"
+    (packages / "support/gpu").mkdir(parents=True)
+    shutil.copy(HERE / "site/sitecustomize.py", packages)
+    for name in ("cpu_kernels.py", "provider_values.py"):
+        shutil.copy(HERE / name, packages / "support/gpu")
+    return environment(folder) | {"PYTHONPATH": str(packages)}
 
 
 def build_library(library: Path, *arguments: str) -> Path:
