@@ -43,7 +43,8 @@ from ensemble_runtime.config.transforms.spec import (
     TransformSpec,
     check_transforms,
     derive_request_signature,
-    has_gpu_function,
+    list_gpu_bound_members,
+    list_module_members,
 )
 from ensemble_runtime.config.verification import Verification
 
@@ -275,10 +276,11 @@ class EnsembleSpec(Schema):
     def get_device_kinds(self, member: MemberSpec) -> tuple[DeviceKind, ...]:
         """Return the kinds to profile and plan a member on: its `deviceKinds`, without a GPU that would stay idle.
 
-        A function with GPU code of its own gets no CPU, unless the spec allows no GPU.
+        The members of a program that was saved on a GPU get no CPU, unless the spec allows no GPU.
         """
         kinds = member.device_kinds
-        if has_gpu_function(self) and DeviceKind.GPU in kinds and DeviceKind.GPU in self.devices.effective_kinds:
+        allows_gpu = DeviceKind.GPU in kinds and DeviceKind.GPU in self.devices.effective_kinds
+        if allows_gpu and member.name in list_gpu_bound_members(self):
             return (DeviceKind.GPU,)
         if member.is_cpu_only and DeviceKind.CPU in kinds and DeviceKind.CPU in self.devices.effective_kinds:
             return tuple(kind for kind in kinds if kind is not DeviceKind.GPU)
@@ -287,7 +289,12 @@ class EnsembleSpec(Schema):
     @property
     def gpu_frameworks(self) -> frozenset[str]:
         """The frameworks of the members that may run on GPUs."""
-        return list_frameworks(member for member in self.members if DeviceKind.GPU in member.device_kinds)
+        members = [member for member in self.members if DeviceKind.GPU in member.device_kinds]
+        return frozenset().union(*map(self.list_member_frameworks, members))
+
+    def list_member_frameworks(self, member: MemberSpec) -> frozenset[str]:
+        """Return the libraries that compute a member on a GPU."""
+        return frozenset({"torch"}) if member.name in list_module_members(self) else list_frameworks([member])
 
     @property
     def can_use_gpus(self) -> bool:

@@ -20,7 +20,7 @@ from ensemble_runtime.config.fusion import (
     estimate_combining_seconds,
     has_large_outputs,
 )
-from ensemble_runtime.config.transforms.spec import keeps_outputs
+from ensemble_runtime.config.transforms.spec import keeps_outputs, list_module_members
 
 _FUSION_DEVICE_KINDS = {DeviceKind.CPU, DeviceKind.GPU}
 """Device kinds that support fused groups."""
@@ -38,6 +38,8 @@ def can_be_fused(spec: EnsembleSpec, member: MemberSpec, kind: DeviceKind) -> bo
         return False  # each detector has its own decoder
     if kind is DeviceKind.GPU and not has_single_gpu_process(spec):
         return False
+    if kind is DeviceKind.GPU and member.name in list_module_members(spec):
+        return False  # modules with equal arguments run side by side anyway
     alike = sum(
         _allows_fusion(other, kind) and _get_fusion_key(other) == _get_fusion_key(member) for other in spec.members
     )

@@ -21,6 +21,7 @@ from ensemble_operator.profiles.table import ProfileRequest, ProfileTable, list_
 from ensemble_runtime.config import Combination, DeviceKind, Hosting, Partition
 from ensemble_runtime.config.capacity.sizes import can_share_gpu_process
 from ensemble_runtime.config.combining.combination import default_stages, stage_count
+from ensemble_runtime.config.transforms.spec import list_module_members
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError
 
 MIN_STAGE_RATIO = 0.001
@@ -157,10 +158,13 @@ def build_problem(
     require_gpu(spec, devices)
     members = []
     isolated, loads = _find_isolated_device_types(spec, devices), get_member_loads(spec)
+    modules = list_module_members(spec)
+    gpu_types = {device.type for device in devices if device.kind is DeviceKind.GPU}
     for i, member in enumerate(spec.members):
         digest, types = digests[member.name], _list_device_types(spec, member, devices)
         whole = _select_profiles(member, digest, types, profiles)
-        for device_type in whole.keys() & isolated:
+        own_isolated = isolated - gpu_types if member.name in modules else isolated
+        for device_type in whole.keys() & own_isolated:
             points = tuple(point.one_by_one() for point in whole[device_type].points)
             whole[device_type] = replace(whole[device_type], points=points)
         split_types = possible_pair_types(_filter_devices(spec, member, devices)) if pairs and member.partition else ()

@@ -28,13 +28,14 @@ from ensemble_operator.manifests.resource_limits import MEMORY, ResourceLimits
 from ensemble_operator.manifests.resources import MIB, TORCH_BYTES, Resources
 from ensemble_operator.manifests.runtime_config import to_runtime_device
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_operator.manifests.transforms import is_profiled_on_samples
+from ensemble_operator.manifests.transforms import describe_program, is_profiled_on_samples
 from ensemble_operator.planner.variants.partitioning import pair_type
 from ensemble_operator.profiles.profile import Layer, Point, Profile, TransformFacts
 from ensemble_operator.profiles.table import dump_known_point, parse_layers, parse_point, parse_transform_facts
 from ensemble_runtime.config import DeviceKind, Member, ModelSource, TensorSpec
 from ensemble_runtime.config.capacity.sizes import GPU_CELL_BYTES
 from ensemble_runtime.config.combining.rules import rule_traits
+from ensemble_runtime.config.transforms.spec import list_module_members
 from ensemble_runtime.util.termination_message import unpack
 
 
@@ -127,6 +128,12 @@ def build_profiling_objects(
     pinned = Member(model=_pin_model(member, digest), **fields)
     files = [Member(name=member.name, model=pinned.model, prepare=member.prepare)]
     files += model_volumes.list_samples_to_fetch(ensemble.spec) if second is None else []
+    in_pod = {
+        "transforms": model_volumes.resolve_transforms_in_pod(ensemble.spec.transforms),
+        "verification": model_volumes.resolve_verification_in_pod(ensemble.spec.verification),
+    }
+    program = describe_program(ensemble.spec.model_copy(update=in_pod), member, device.kind)
+    files += model_volumes.list_transform_files_to_fetch(ensemble.spec.transforms) if program else []
     sources = _list_sources(files)
     # Without a Secret, the container downloads the files itself.
     is_private = any(source.secret_name for source in sources)
@@ -165,7 +172,7 @@ def build_profiling_objects(
             _dump_tensor(tensor) for tensor in ensemble.spec.combination.to_member_outputs(ensemble.spec.outputs)
         ]
         request = {"members": [dump_without_defaults(profiled)], "inputs": inputs, "outputs": outputs, **extent}
-        request |= _describe_samples(ensemble.spec)
+        request |= _describe_samples(ensemble.spec) | program
         request |= {"folds": True} if can_be_fused(ensemble.spec, member, device.kind) else {}
         request |= _describe_completion(known, needs_layers=needs_layers)
     else:
@@ -208,6 +215,8 @@ def hash_profiling_inputs(spec: EnsembleSpec, member: MemberSpec) -> str:
         fields["padsMembers"] = True
     if spec.verification is not None and is_profiled_on_samples(spec):  # other members can do without
         fields["verification"] = dump_without_defaults(spec.verification)
+    if member.name in list_module_members(spec):
+        fields |= dump_without_defaults(spec, include={"transforms"})
     if member_fields := dump_without_defaults(member, include=_MODEL_FIELDS):
         fields["member"] = member_fields
     return hash_json([*map(dump_without_defaults, member.sources), fields], 8)

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import replace
 
-from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.manifests.gpu_workers import add_gpu_workers, describe_gpu_costs, find_gpu_needs
 from ensemble_operator.manifests.objects import dump_without_defaults, hash_json
@@ -29,6 +29,7 @@ from ensemble_runtime.config.transforms.spec import (
     is_batched,
     is_stateful,
     keeps_outputs,
+    list_module_members,
     runs_records,
 )
 from ensemble_runtime.errors import ManifestError
@@ -43,6 +44,8 @@ _RECORD_SECONDS = 0.0
 _MAX_WAITING_WORKERS = 64
 _MAX_WAITING_BYTES = 2048 * MIB
 """The memory of the workers that a plan adds to fill batches. Large records therefore get smaller batches."""
+_WAITING_SHARE = 0.25
+"""With modules, they may have this share of a GPU's memory, because each may load its own copy of the weights."""
 _FORKED_WORKER_BYTES = 32 * MIB
 """The pages that a forked worker has written to, before those of its record."""
 _BYTES_PER_SECOND = 4e8
@@ -100,6 +103,14 @@ def build_profile_request(spec: EnsembleSpec, transforms: tuple[TransformSpec, .
     return dump_without_defaults(located, include=fields) | request
 
 
+def describe_program(spec: EnsembleSpec, member: MemberSpec, kind: DeviceKind) -> dict[str, object]:
+    """Return the field `program` of a member's profiling request, if that kind of device runs the member's module."""
+    if kind is not DeviceKind.GPU or member.name not in list_module_members(spec):
+        return {}
+    samples = {} if spec.verification is None else {"verification": dump_without_defaults(spec.verification)}
+    return {"program": build_profile_request(spec) | samples}
+
+
 def add_transform_stage(
     problem: Problem, spec: EnsembleSpec, profiles: ProfileTable, local_cores: int | None
 ) -> Problem:
@@ -117,7 +128,8 @@ def add_transform_stage(
     has_record_workers = runs_records(spec)
     stage = _build_stage(spec, profile, local_cores, _RECORD_SECONDS if has_record_workers else _ITEM_SECONDS)
     if has_record_workers:
-        stage = _describe_record_workers(stage, spec, profile)
+        stage = replace(stage, modules=frozenset(list_module_members(spec)))
+        stage = _describe_record_workers(stage, spec, profile, _limit_waiting_bytes(stage, problem))
     is_in_place = stage.allows_in_place and all(device.kind is DeviceKind.CPU for device in problem.devices)
     objective = _convert_objective_to_rows(spec.objective, stage)
     folds = tuple(filter(_shares_layers, problem.folds)) if is_in_place else problem.folds
@@ -136,7 +148,17 @@ def allows_in_place(spec: EnsembleSpec) -> bool:
     return can_run_in_place(spec) and not limits_latency and spec.devices.cpu_cores_per_device == 1
 
 
-def _describe_record_workers(stage: TransformStage, spec: EnsembleSpec, profile: Profile) -> TransformStage:
+def _limit_waiting_bytes(stage: TransformStage, problem: Problem) -> int:
+    """Return the memory for the workers that fill batches. A node with a large GPU has much host memory too."""
+    gpu_bytes = [device.memory_bytes for device in problem.devices if device.kind is DeviceKind.GPU]
+    if not stage.modules or not gpu_bytes:
+        return _MAX_WAITING_BYTES
+    return max(_MAX_WAITING_BYTES, int(_WAITING_SHARE * min(gpu_bytes)))
+
+
+def _describe_record_workers(
+    stage: TransformStage, spec: EnsembleSpec, profile: Profile, waiting_bytes: int
+) -> TransformStage:
     """Return the stage of saved record functions, whose workers each have one record, and are forked if they can be."""
     options = find_functions_options(spec)
     assert options is not None and profile.transform is not None
@@ -161,7 +183,7 @@ def _describe_record_workers(stage: TransformStage, spec: EnsembleSpec, profile:
     return replace(
         stage,
         holds_worker=True,
-        max_waiting_workers=min(waiting_workers, _MAX_WAITING_BYTES // stage.worker_bytes),
+        max_waiting_workers=min(waiting_workers, waiting_bytes // stage.worker_bytes),
         allows_in_place=allows_in_place(spec) and (stage.is_local or suits_all_runtimes),
         shares_calls=not options.predict,
     )

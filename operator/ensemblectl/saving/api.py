@@ -20,6 +20,7 @@ from ensemble_runtime.programs.functions.apps.interfaces import accepts_argument
 from ensemble_runtime.programs.functions.project.index import Entry
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
+from ensemblectl.saving.observing.predict.devices import may_use_gpu
 from ensemblectl.saving.observing.predict.programs import ProgramCopy
 from ensemblectl.saving.observing.predict.reference import ReferenceResults, run_reference, run_watched
 from ensemblectl.saving.packing.captures import Captures
@@ -266,7 +267,9 @@ def _find_pickling_obstacle(arguments: Arguments) -> str | None:
     captures = Captures(arguments.included)
     with silence_output():
         try:
-            program = ProgramCopy(definition.combine, definition.models, widens_halves=False, captures=captures)
+            program = ProgramCopy(
+                definition.combine, definition.models, widens_halves=False, captures=captures, keeps_gpu=may_use_gpu()
+            )
         except Exception as error:  # loading runs the methods of the user's objects
             return str(error).removeprefix("function 'predict': ").partition("; ")[0]
         if credentials := captures.list_credentials():

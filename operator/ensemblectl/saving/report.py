@@ -7,6 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+MODULE_FORMAT = "torch module"
+"""Stands in `formats` for a member without an export."""
+
 
 @dataclass(frozen=True)
 class SaveReport:
@@ -36,6 +39,8 @@ class SaveReport:
     """Why a server of the folder's earlier version cannot switch in place. Empty if it can; None for a new folder."""
     calls: Mapping[str, str] = field(default_factory=dict)
     """With `predict`: for each model, which of its calls are planned. Or why none is."""
+    modules: Mapping[str, str] = field(default_factory=dict)
+    """With `predict`: for each torch model, how it runs on a GPU."""
     placement: str = ""
     """With a `predict` that has used a GPU: whether its workers run on GPUs, or only its members."""
     precisions: Mapping[str, str] = field(default_factory=dict)
@@ -91,6 +96,7 @@ class SaveReport:
         if self.placement:
             lines.append(self.placement)
         lines += _group_lines(self.calls)
+        lines += _group_lines(self.modules)
         lines += _group_lines(self.precisions)
         lines += _group_lines(self.padding)
         lines += _group_lines(self.acceleration)

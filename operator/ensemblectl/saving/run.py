@@ -36,7 +36,7 @@ from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import to_object_name
 from ensemblectl.saving.reading.project import UsedPaths, Variables
 from ensemblectl.saving.reading.sample import Sample
-from ensemblectl.saving.report import SaveReport
+from ensemblectl.saving.report import MODULE_FORMAT, SaveReport
 from ensemblectl.saving.running.user_state import preserve_changing_state, preserve_user_state
 from ensemblectl.saving.tensors.limits import describe_columns, list_limits
 from ensemblectl.saving.tensors.padding import describe_paddings
@@ -87,6 +87,7 @@ def save_arguments(
             arguments.ledger,
             Captures(arguments.included),
             allows_gpus(settings, earlier),
+            arguments.observer,
         )
         check_names = partial(check_settings, settings, earlier)
         with _explaining_manifest_limits(), preserve_changing_state(definition, arguments.ledger):
@@ -160,12 +161,15 @@ def _write_folder(
     models = plain.definition.models
     speedups = {model.name: check.speedups[model.member] for model in models if model.member in check.speedups}
     formats = {model.name: str(member.source["format"]) for model, member in zip(models, stored, strict=True)}
+    placeholders = {model.name for model in models if model.module_digest is not None}
+    formats |= dict.fromkeys(placeholders, MODULE_FORMAT)
     mismatches = {flips.output: len(flips.mismatched_rows) for flips in check.flips}
     final_spec = _read_generated(draft)["spec"]
     estimators = _list_estimators(observation, final_spec, check, verify=verify)
     # The placeholder of a function without planned calls has no engine, although the function's estimators may.
     may_have_estimators = estimators is None or len(estimators) > 0
     is_misleading = may_have_estimators and not observation.originals
+    acceleration = {} if is_misleading else describe_acceleration(models, stored, final_spec)
     return SaveReport(
         destination / MANIFEST,
         formats,
@@ -175,11 +179,12 @@ def _write_folder(
         warnings,
         mismatches,
         was_served=verify,
-        acceleration={} if is_misleading else describe_acceleration(models, stored, final_spec),
+        acceleration={name: text for name, text in acceleration.items() if name not in placeholders},
         devices=check.devices,
         restart_cause=restart_cause,
         pods_can_switch=pods_can_switch,
         calls=observation.calls,
+        modules=observation.module_notes,
         placement=observation.placement,
         precisions=describe_precisions(models),
         padding=describe_paddings(plain, observation.signature),

@@ -90,7 +90,7 @@ class Provenance:
     synthetic: tuple[int, ...] | None = None
     """The positions of the requests that `save` has invented. It is None if the file does not record them."""
     costs: RecordCosts | None = None
-    """Only for functions with side effects."""
+    """Only for functions that have side effects, or that have run on a GPU."""
 
     def may_be_synthetic(self, position: int) -> bool:
         """Return whether a request may not be the user's. The first one always is."""

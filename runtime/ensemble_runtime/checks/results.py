@@ -168,6 +168,6 @@ def pair_results(
 
 def allow_decisions(tolerance: Tolerance) -> Tolerance:
     """Return the tolerance from end to end. A function may end in a decision, which few bits flip near its boundary."""
-    if not is_reduced_precision(tolerance.relative):
+    if tolerance.is_measured or not is_reduced_precision(tolerance.relative):
         return tolerance
     return replace(tolerance, outlier_share=max(tolerance.outlier_share, tolerances.HALF.outlier_share))

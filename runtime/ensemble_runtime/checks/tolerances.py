@@ -6,6 +6,7 @@ them, so each entry is named for that, and states its reason. The command line r
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from ensemble_runtime.config.base import DeviceKind, Precision
@@ -21,9 +22,15 @@ class Tolerance:
     """The fraction of rows that may differ by more. With few bits, a row near a decision boundary can be far off."""
     absolute: float = 0.0
     """The further difference that `are_values_close` allows. The other comparators measure a scale instead."""
+    is_measured: bool = False
+    """Whether `relative` follows from a program's own noise. Only a record near a decision boundary may exceed it."""
 
     def count_allowed_outliers(self, rows: int) -> int:
         """Return how many of these rows may differ by more than `relative`."""
+        if self.is_measured and self.relative >= INCOMPARABLE:
+            return rows
+        if self.is_measured:
+            return min(math.ceil(BOUNDARY_SHARE * rows), rows - 1)
         return int(self.outlier_share * rows)
 
 
@@ -41,6 +48,11 @@ SIMILAR_ROWS = Tolerance(2e-2)  # replaces a wider tolerance that would not dist
 PARTITION_FP32 = Tolerance(1e-4)  # the kernels are the same, but the order of summation is not
 PARTITION_HALF = Tolerance(2e-2)
 PIPELINE_STEP = Tolerance(1e-12)  # a step of a scikit-learn pipeline, where it calls the library's own functions
+MODULE = Tolerance(1e-4)  # of an output's largest value; a module's graph or batch, unless its own noise is larger
+MODULE_MASK_VALUE = 1e4  # a value of this magnitude may be a masked logit, and is no scale for the others
+NOISE_FACTOR = 4  # two kernels may round in opposite directions, and a sample misses the worst case
+MAX_MEASURED = 0.2  # a wider tolerance would accept anything
+INCOMPARABLE = 1.0  # stands for results that rounding changes altogether, such as the run lengths of a mask
 DISCRETE_OUTLIER_SHARE = 0.05  # of the rows; rounding can flip a near tie, or drop a box at the threshold
 UNMATCHED_BOX_SHARE = 0.1  # of a row's boxes, for the same reason
 
@@ -77,6 +89,11 @@ def widen_for_serving(tolerance: float) -> float:
     if tolerance >= INT8.relative:  # a wider one would accept anything
         return tolerance
     return min(10 * tolerance, max(0.1, 2 * tolerance))
+
+
+def scale_noise(noise: float, least: float) -> float:
+    """Return the tolerance of a computation whose result differs by `noise` from that in strict FP32."""
+    return min(max(least, NOISE_FACTOR * noise), MAX_MEASURED)
 
 
 def get_tolerance(precision: Precision, device: DeviceKind = DeviceKind.CPU) -> Tolerance:

@@ -76,6 +76,7 @@ def profile_members(
     request: profiling.ProfileRequest, cache: Path, pins: Path | None, termination_message: Path | None
 ) -> Iterator[MemberRecord | ProfilingProgress]:
     """Yield the records of `profiler.profile`, and keep the results in the termination message."""
+    from ensemble_runtime.commands.profiling.modules import profile_modules
     from ensemble_runtime.commands.profiling.profiler import profile
 
     members = tuple(_pin_member(member, pins) for member in request.members)
@@ -85,7 +86,8 @@ def profile_members(
     no_memory = {device.name: 0 for device in request.devices}  # memory needs are unknown until profiled
     request = request.model_copy(update={"devices": discovery.resolve_slots(request.devices, no_memory)})
     measured: dict[tuple[object, ...], MemberRecord] = {}
-    for record in profile(request, cache):
+    records = profile(request, cache) if request.program is None else profile_modules(request, cache, _read_pins(pins))
+    for record in records:
         if "seconds" in record:
             record["digest"] = keys.get(record["digest"]) or record["digest"]
             # Written for every record, so that partial results survive an OOM kill of the container.

@@ -35,6 +35,7 @@ from ensemble_runtime.config.transforms.spec import (
     count_transform_workers,
     derive_request_signature,
     has_gpu_function,
+    list_module_members,
 )
 from ensemble_runtime.config.verification import Verification
 
@@ -249,6 +250,12 @@ class RuntimeConfig(Schema):
     def has_gpu_workers(self) -> bool:
         """Whether the transform workers run on the GPUs. They are dealt out to `devices` in turn."""
         return bool(self.in_place) and self.devices[0].kind is DeviceKind.GPU
+
+    def list_module_cells(self) -> list[int]:
+        """Return the indices of the cells that run a module of the saved program, and not their member's file."""
+        members = list_module_members(self)
+        gpus = {device.name for device in self.devices if device.kind is DeviceKind.GPU}
+        return [index for index, cell in enumerate(self.cells) if cell.member in members and cell.device in gpus]
 
     @property
     def model_name(self) -> str:

@@ -63,6 +63,8 @@ class TransformStage:
     """Whether several items then share a call of a member."""
     workers_per_gpu: int = 0
     """If the workers run on the GPUs themselves: their number on each. The cells then stand for them."""
+    modules: frozenset[str] = frozenset()
+    """The members that a GPU runs as modules of the program. The workers call those directly, within their pod."""
 
     def compute_memory(self, workers: int) -> int:
         """Return the bytes that so many workers need, with their items."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from itertools import product
 
@@ -28,9 +28,15 @@ def solve_with_transforms(problem: Problem, solve: _Solve, evaluate: _Evaluate) 
         EnsembleError: The transforms cannot sustain the objective's rate.
     """
     assert problem.transform is not None
-    plans = _solve_in_one_pod(problem, solve) if problem.transform.workers_per_gpu else solve(problem)
+    has_gpu = any(device.kind is DeviceKind.GPU for device in problem.devices)
+    if problem.transform.modules and has_gpu:
+        plans = _solve_with_modules(problem, solve)
+    elif problem.transform.workers_per_gpu:
+        plans = _solve_in_one_pod(problem, solve, {DeviceKind.GPU})
+    else:
+        plans = solve(problem)
     plans = [dataclasses.replace(plan, posed=problem) for plan in plans]
-    if _competes_for_cores(plans[0]):
+    if _competes_for_cores(plans[0]) and not problem.transform.modules:
         accelerators = tuple(device for device in problem.devices if device.kind is not DeviceKind.CPU)
         without_cpus = dataclasses.replace(problem, devices=accelerators)
         with suppress(EnsembleError):  # some members need the CPUs
@@ -44,15 +50,37 @@ def solve_with_transforms(problem: Problem, solve: _Solve, evaluate: _Evaluate) 
     return plans
 
 
-def _solve_in_one_pod(problem: Problem, solve: _Solve) -> list[Plan]:
+def _solve_with_modules(problem: Problem, solve: _Solve) -> list[Plan]:
+    """Return the plans with all modules on GPUs, or else with none. A worker would never call a CPU's cell of one."""
+    assert problem.transform is not None
+    gpu_types = {device.type for device in problem.devices if device.kind is DeviceKind.GPU}
+    on_gpus = []
+    on_cpus = []
+    for member in problem.members:
+        gpu_profiles = {name: profile for name, profile in member.profiles.items() if name in gpu_types}
+        cpu_profiles = {name: profile for name, profile in member.profiles.items() if name not in gpu_types}
+        is_module = member.name in problem.transform.modules and bool(gpu_profiles)
+        on_gpus.append(dataclasses.replace(member, profiles=gpu_profiles) if is_module else member)
+        on_cpus.append(dataclasses.replace(member, profiles=cpu_profiles) if is_module else member)
+    try:
+        unfused = dataclasses.replace(problem, members=tuple(on_gpus), folds=())
+        return _solve_in_one_pod(unfused, solve, set(DeviceKind))
+    except EnsembleError:
+        if not all(member.profiles for member in on_cpus):
+            raise
+    return solve(dataclasses.replace(problem, members=tuple(on_cpus), folds=()))
+
+
+def _solve_in_one_pod(problem: Problem, solve: _Solve, kinds: Collection[DeviceKind]) -> list[Plan]:
     """Return the plans of the best node. Only the head has transform workers, so a shard's GPUs would stay idle."""
     devices_by_pod: dict[str, list[Device]] = {}
     for device in problem.devices:
-        if device.kind is DeviceKind.GPU:
+        if device.kind in kinds:
             devices_by_pod.setdefault(get_pod_group(device), []).append(device)
     candidates = []
     errors = []
-    for devices in devices_by_pod.values() or [list(problem.devices)]:
+    with_gpus = [devices for devices in devices_by_pod.values() if DeviceKind.GPU in {each.kind for each in devices}]
+    for devices in with_gpus or [list(problem.devices)]:
         try:
             candidates.append(solve(dataclasses.replace(problem, devices=tuple(devices))))
         except EnsembleError as error:

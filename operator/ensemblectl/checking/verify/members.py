@@ -15,7 +15,9 @@ from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.checks.tolerances import TABULAR, Tolerance, get_tolerance
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.transforms.spec import list_module_members
 from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.programs.verification.transforms import find_program_tolerance
 from ensemble_runtime.util.npz import write_npz
 from ensemblectl.checking.verify.commands import VERIFY, LibraryCheckRequest, MemberCheck, PhotoFiles, RowsFile
 from ensemblectl.checking.verify.rows import Arrays, RowSource, SelectedRows, run_on_accepted_rows, select_rows
@@ -62,7 +64,12 @@ def find_member_tolerance(server: OfflineServer, member: Member) -> Tolerance:
 
 
 def find_loosest_tolerance(server: OfflineServer) -> Tolerance:
-    """Return the tolerance of the combined outputs, which is that of the least exact member."""
+    """Return the tolerance of the combined outputs, which is that of the least exact member, unless it is measured."""
+    modules = list_module_members(server.spec)
+    has_module_cells = any(device.kind is DeviceKind.GPU and name in modules for device, name, _ in server.plan.cells)
+    measured = find_program_tolerance(server.spec, has_module_cells=has_module_cells)
+    if measured is not None:
+        return measured
     tolerances = [find_member_tolerance(server, member) for member in server.spec.members]
     return max(tolerances, key=lambda tolerance: tolerance.relative)
 

@@ -24,10 +24,15 @@ from ensemble_runtime.commands.messages.profiling import CheckRequest, DeviceReq
 from ensemble_runtime.commands.table import CHECK, FETCH, LENGTHS, PROBE
 from ensemble_runtime.config import DeviceKind, Member, Rule, Schema, TensorSpec
 from ensemble_runtime.config.base import format_path
-from ensemble_runtime.config.capacity.gpu_support import FRAMEWORKS, list_frameworks
+from ensemble_runtime.config.capacity.gpu_support import FRAMEWORKS
 from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.outputs import find_warnings
-from ensemble_runtime.config.transforms.spec import TransformFile, TransformSpec, has_gpu_function
+from ensemble_runtime.config.transforms.spec import (
+    TransformFile,
+    TransformSpec,
+    list_gpu_bound_members,
+    list_module_members,
+)
 from ensemble_runtime.config.verification import Verification
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemblectl.clients.host.client import RuntimeCommandError, run_runtime_command
@@ -132,7 +137,7 @@ def restrict_to_working_gpus(spec: EnsembleSpec, devices: Sequence[Device]) -> t
     probe, members, skipped = cache(_explain_unusable_gpu), list(spec.members), set[str]()
     moved: dict[str, list[str]] = {}
     for i, member in enumerate(members):
-        frameworks = sorted(list_frameworks([member])) if DeviceKind.GPU in member.device_kinds else ()
+        frameworks = sorted(spec.list_member_frameworks(member)) if DeviceKind.GPU in member.device_kinds else ()
         causes = {}
         for kind, gpu in gpus.items():
             for framework in frameworks:
@@ -148,22 +153,27 @@ def restrict_to_working_gpus(spec: EnsembleSpec, devices: Sequence[Device]) -> t
                 raise DeviceUnavailableError(f"member '{member.name}' requires a GPU, but {cause}")
             members[i] = member.model_copy(update={"device_kinds": (DeviceKind.CPU,)})
             moved.setdefault(cause, []).append(member.name)
+        is_module = member.name in list_module_members(spec) and DeviceKind.GPU in member.device_kinds
+        if is_module and len(causes) < len(gpus):  # it would get no call on a CPU, so it needs no profile there
+            members[i] = member.model_copy(update={"device_kinds": (DeviceKind.GPU,)})
     for cause, names in moved.items():
         warn_once(f"running {format_names(names)} on the CPU (set `devices.kinds: [CPU]` to keep it so): {cause}")
     if not any(DeviceKind.GPU in member.device_kinds for member in members):
         skipped |= gpus.keys()
     usable = tuple(device for device in devices if device.type not in skipped)
-    return spec.model_copy(update={"members": tuple(members)}) if moved else spec, usable
+    return spec.model_copy(update={"members": tuple(members)}), usable
 
 
 def _move_gpu_function_to_cpus(spec: EnsembleSpec, devices: Sequence[Device]) -> EnsembleSpec:
-    """Let a saved function with GPU code of its own run on a machine without GPUs, with a warning."""
+    """Let a function that was saved on a GPU run on a machine without one, with a warning."""
     has_gpu = any(device.kind is DeviceKind.GPU for device in devices)
-    if has_gpu or not has_gpu_function(spec) or not spec.can_use_gpus or not _allows_cpu(spec, spec.members[0]):
+    bound = [member for member in spec.members if member.name in list_gpu_bound_members(spec)]
+    if has_gpu or not bound or not spec.can_use_gpus or not all(_allows_cpu(spec, member) for member in bound):
         return spec
     warn_once("function 'predict' was saved on a GPU, but this machine has none, so it may be far slower")
-    member = spec.members[0].model_copy(update={"device_kinds": (DeviceKind.CPU,)})
-    return spec.model_copy(update={"members": (member,)})
+    on_cpus = {"device_kinds": (DeviceKind.CPU,)}
+    members = [member.model_copy(update=on_cpus) if member in bound else member for member in spec.members]
+    return spec.model_copy(update={"members": tuple(members)})
 
 
 def _allows_cpu(spec: EnsembleSpec, member: MemberSpec) -> bool:
@@ -202,8 +212,9 @@ def apply_length_limits(spec: EnsembleSpec, digests: Mapping[str, str], devices:
     if all(tensor.fixed for tensor in spec.inputs):
         return spec
     files = {member.name: _lengths_path(spec, member, digests[member.name]) for member in spec.members}
+    members = [member for member in spec.members if not _runs_only_as_module(spec, member)]
     for device in devices:
-        unknown = [m for m in spec.members if device.kind in m.device_kinds and _read_lengths(files[m.name]) is None]
+        unknown = [m for m in members if device.kind in m.device_kinds and _read_lengths(files[m.name]) is None]
         if unknown:
             for record in run_runtime_command(LENGTHS, build_request(spec, unknown, digests, device)):
                 lengths = {"maxLength": record["maxLength"], "outputs": record["outputs"]}
@@ -297,6 +308,7 @@ def check_members(
         if digest in measured and list(digests.values()).count(digest) == 1:
             write_cache(markers[name])
     unknown = [member for member in spec.members if not markers[member.name].exists()]
+    unknown = [member for member in unknown if not _runs_only_as_module(spec, member)]
     groups: dict[tuple[Device, int], list[MemberSpec]] = {}
     for member in unknown:  # each is checked on its first eligible device, at its smallest batch size
         if device := next((device for device in devices if device.kind in member.device_kinds), None):
@@ -310,6 +322,11 @@ def check_members(
                 if record["checked"]:
                     write_cache(markers[record["member"]])
     _check_stacking(spec, devices)
+
+
+def _runs_only_as_module(spec: EnsembleSpec, member: MemberSpec) -> bool:
+    """No process loads the file of such a member."""
+    return member.name in list_module_members(spec) and spec.get_device_kinds(member) == (DeviceKind.GPU,)
 
 
 def _check_stacking(spec: EnsembleSpec, devices: Sequence[Device]) -> None:

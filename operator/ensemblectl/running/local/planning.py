@@ -36,7 +36,7 @@ from ensemble_runtime.commands.messages.profiling import PairsRequest
 from ensemble_runtime.commands.table import INTERFERENCE, SERVE
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.transforms.spec import is_batched
+from ensemble_runtime.config.transforms.spec import is_batched, list_module_members
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.clients.host.client import run_runtime_command
@@ -83,6 +83,7 @@ def measure_interference(
         (device, pair, sizes)
         for device, pair, sizes in _colocated_pairs(plan)
         if (device.type, *(digests[name] for name in pair)) not in profiles.interference
+        and not (device.kind is DeviceKind.GPU and set(pair) & set(list_module_members(spec)))
     ]
     with progress() as bar:
         task = bar.add_task("profiling pairs", total=len(wanted), detail="", visible=bool(wanted))

@@ -28,6 +28,7 @@ from ensemble_operator.manifests.runtime_config import to_runtime_device, to_run
 from ensemble_operator.manifests.shared_layers import list_sharing_candidates
 from ensemble_operator.manifests.transforms import (
     build_profile_request,
+    describe_program,
     find_transform_profile,
     format_transform_name,
     get_transform_key,
@@ -50,6 +51,7 @@ from ensemble_runtime.commands.messages.profiling import PartitionRequest
 from ensemble_runtime.commands.table import PARTITION, PROFILE, PROFILE_TRANSFORMS
 from ensemble_runtime.config import DeviceKind, ModelFormat
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
+from ensemble_runtime.config.transforms.spec import list_module_members
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 from ensemblectl.clients.host.client import RuntimeCommandError, run_runtime_command
 from ensemblectl.running.local.models import dump_tensors
@@ -134,14 +136,15 @@ class Profiler:
                 note_if_no_tty(f"profiled {report(want, 1.0)}")
 
             def run(group: _Group, profiler: Profiler) -> None:
-                for want, profiles in profiler._estimate_group(group):
+                for want, profiles in profiler._measure_group(group, quick=True):
                     record(want, profiles)
 
             if quick and all(device.kind is DeviceKind.CPU for device in self.devices):
                 self._run_in_parallel(run, self._group_requests(wanted))
             else:
-                for want in wanted:
-                    record(want, self._measure_if_possible(want, quick=quick))
+                for group in self._group_modules(wanted):
+                    for want, profiles in self._measure_group(group, quick=quick):
+                        record(want, profiles)
         return build_table(measured)
 
     def _group_requests(self, wanted: Sequence[ProfileRequest]) -> list[_Group]:
@@ -155,6 +158,15 @@ class Profiler:
             alike.setdefault((want.device_type, want.batch_sizes, settings) if is_plain else want, []).append(want)
         return [share for requests in alike.values() for share in self._divide_by_size(requests)]
 
+    def _group_modules(self, wanted: Sequence[ProfileRequest]) -> list[_Group]:
+        """Group the requests for a program's modules on one type of GPU, so that the program is loaded once."""
+        groups: dict[object, list[ProfileRequest]] = {}
+        gpu_types = {device.type for device in self.devices if device.kind is DeviceKind.GPU}
+        for want in wanted:
+            is_module = want.device_type in gpu_types and self._find_member(want).name in list_module_members(self.spec)
+            groups.setdefault((want.device_type, want.batch_sizes) if is_module else want, []).append(want)
+        return list(groups.values())
+
     def _divide_by_size(self, requests: _Group) -> list[_Group]:
         """Give each device a share of the requests with about the same bytes of models, so that all end together."""
         sizes = {want: _estimate_model_bytes(self._find_member(want)) for want in requests}
@@ -164,20 +176,20 @@ class Profiler:
             smallest.append(want)
         return [share for share in shares if share]
 
-    def _estimate_group(self, group: _Group) -> Iterator[tuple[ProfileRequest, Iterable[Profile]]]:
-        """Yield each request with its quick profiles. After a failure, each remaining one gets its own process."""
+    def _measure_group(self, group: _Group, *, quick: bool) -> Iterator[tuple[ProfileRequest, Iterable[Profile]]]:
+        """Yield each request with its profiles. After a failure, each remaining one gets its own process."""
         remaining = deque(group)
         if len(group) > 1:
             profiles: list[Profile] = []
             with suppress(RuntimeCommandError):
-                for record in self._run_profiling(group, quick=True):
+                for record in self._run_profiling(group, quick=quick):
                     if "seconds" in record:
                         profiles.append(_parse_profile(remaining[0], record))
                     elif not record["batchSize"]:  # the member is complete
                         yield remaining.popleft(), profiles
                         profiles = []
         for want in remaining:
-            yield want, self._measure_if_possible(want, quick=True)
+            yield want, self._measure_if_possible(want, quick=quick)
 
     def _run_in_parallel(self, run: Callable[[_Group, Profiler], None], wanted: Sequence[_Group]) -> None:
         """Process the groups on all devices at once, and raise the first error."""
@@ -245,6 +257,7 @@ class Profiler:
             "quick": quick,
             "verification": spec.verification,
             "turns": math.ceil(len(spec.members) / len(self.devices)),
+            **describe_program(spec, member, device.kind),
         }
         with tempfile.TemporaryFile() as file:  # it has no name, so the user's rows cannot be left behind
             if self.sample is not None:

@@ -25,7 +25,7 @@ from ensemble_runtime.checks.samples import Samples, read_samples
 from ensemble_runtime.commands.messages.split import ChainRequest
 from ensemble_runtime.config import Member
 from ensemble_runtime.config.pins import normalize_name
-from ensemble_runtime.config.transforms.spec import has_side_effects
+from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.data.storage.cache import fetch
 from ensemble_runtime.programs.functions.project.scratch import is_in_scratch
 from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
@@ -138,7 +138,8 @@ class _TrialRunner:
 
     def _check_functions(self) -> None:
         chain = load_chain(self._ensemble, fetch_transform_files(self._ensemble, self._folder))
-        if has_side_effects(self._ensemble):
+        options = find_functions_options(self._ensemble)
+        if options is not None and (options.side_effects or options.was_saved_on_gpu):  # a trial has no GPU
             return
         check = TransformCheck(chain, self._samples.provenance.clock)
         with self._observe():

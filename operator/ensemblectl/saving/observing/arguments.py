@@ -27,9 +27,10 @@ from ensemble_runtime.programs.functions.pickled.adapters import (
 )
 from ensemble_runtime.programs.functions.pickled.signatures import follow_annotations
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.observing.module_observer import ModuleObserver
 from ensemblectl.saving.observing.predict.recording import Recording
 from ensemblectl.saving.observing.predict.reference import ReferenceResults
-from ensemblectl.saving.reading.definition import Definition, read_definition, read_models
+from ensemblectl.saving.reading.definition import Definition, Kind, read_definition, read_models
 from ensemblectl.saving.reading.polars_data import adapt_polars, has_function
 from ensemblectl.saving.reading.sample import Sample, read_sample, split_array
 from ensemblectl.saving.running.ledger import RunLedger
@@ -57,6 +58,8 @@ class Arguments:
     """The calls of a project with side effects."""
     included: Sequence[str] = ()
     """See `Captures.included`."""
+    observer: ModuleObserver = field(default_factory=ModuleObserver)
+    """That of a project may have seen calls already."""
 
 
 def read_arguments(members: Any, last_function: Any, data: Any, *, predict: Any, batched: bool) -> Arguments:
@@ -117,8 +120,10 @@ def _read_predict(members: Any, predict: Any, record: Record, *, is_batched: boo
     torch = sys.modules.get("torch")
     if torch is not None and not torch.is_grad_enabled():
         predict = partial(call_without_gradients, predict)
+    models = read_models(owners) if owners else ()
     return Definition(
-        models=read_models(owners) if owners else (),
+        models=models,
+        modules=[model for model in models if model.kind is Kind.TORCH],
         functions=(),
         combine=predict,
         is_batched=False,

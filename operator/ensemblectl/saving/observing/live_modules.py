@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 import torch
 
 from ensemble_runtime.checks import tolerances
-from ensemble_runtime.models.devices.torch_placement import HALF_DTYPES
+from ensemble_runtime.models.devices.torch_placement import HALF_DTYPES, unwrap_module
 from ensemble_runtime.programs.functions.structures import flatten_arguments, rebuild
 from ensemblectl.saving.reading.cpu_calls import skip_compilation
 from ensemblectl.saving.reading.module_state import preserve_module
-from ensemblectl.saving.reading.torch_modules import find_forward_substitute, unwrap_module
+from ensemblectl.saving.reading.torch_modules import find_forward_substitute
 
 
 class _Convention(NamedTuple):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -12,6 +12,7 @@ from ensemble_runtime.checks.requests import ClockUse, RecordCosts
 from ensemble_runtime.config.transforms.functions import GpuNeeds
 from ensemble_runtime.programs.functions.layout import Record
 from ensemblectl.saving.observing.cases import StoredCases
+from ensemblectl.saving.observing.module_observer import ModuleObserver
 from ensemblectl.saving.packing.captures import Captures
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.reading.definition import LiveModel
@@ -35,6 +36,7 @@ class Workspace:
     captures: Captures
     allows_gpus: bool = True
     """Whether the settings of the manifest do."""
+    observer: ModuleObserver = field(default_factory=ModuleObserver)
 
     def make_folder(self) -> Path:
         """Return an empty folder that exists until `save` returns."""
@@ -59,8 +61,6 @@ class Observation:
     """The models that `predict` may call."""
     calls: Mapping[str, str] = field(default_factory=dict)
     """See `SaveReport.calls`."""
-    planned_models: Collection[str] = ()
-    """Those that have a member, and none of whose calls has met an obstacle."""
     has_list_records: bool = False
     """Whether each record of `data` was a bare list."""
     gpu: GpuNeeds | None = None
@@ -68,5 +68,11 @@ class Observation:
     placement: str = ""
     """See `SaveReport.placement`."""
     costs: RecordCosts | None = None
-    """Set if the functions have side effects."""
+    """Set if the functions have side effects, or have run on a GPU."""
+    modules: Sequence[LiveModel] = ()
+    """The models that run as they are on a GPU."""
+    module_notes: Mapping[str, str] = field(default_factory=dict)
+    """See `SaveReport.modules`."""
+    gpu_tolerance: float | None = None
+    """Set if the program has run on a GPU, and keeps it."""
     is_stateful: bool = False

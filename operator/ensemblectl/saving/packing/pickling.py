@@ -378,7 +378,7 @@ def _list_replaced_objects(members: Sequence[LiveModel]) -> list[tuple[str, Any]
         if not may_preprocess:
             replaced.append((model.name, model.original))
         if model.kind is Kind.TORCH:
-            from ensemblectl.saving.reading.torch_modules import unwrap_module  # it imports torch
+            from ensemble_runtime.models.devices.torch_placement import unwrap_module  # it imports torch
 
             replaced.append((model.name, unwrap_module(model.original)))
     return replaced

@@ -12,7 +12,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any
@@ -26,6 +26,7 @@ from ensemble_runtime.programs.functions.project.loading import load_project
 from ensemblectl.saving.checking.isolation import Isolation, plan_isolation
 from ensemblectl.saving.errors import DependenceError, ReproductionError, SaveError, UnconvertedError
 from ensemblectl.saving.formats.stored import CAUSE_CHARACTERS
+from ensemblectl.saving.observing.module_observer import ModuleObserver
 from ensemblectl.saving.observing.predict import devices
 from ensemblectl.saving.observing.predict.programs import ImportedProgram, run_function
 from ensemblectl.saving.observing.predict.recording import Recording
@@ -36,6 +37,7 @@ from ensemblectl.saving.observing.tracing import ProgramTrace, SampleBudget, tra
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.discovery import RELOADED, FoundModel, ModelFinder
 from ensemblectl.saving.project.messages import NO_MEMBER, BuildRequest
+from ensemblectl.saving.project.module_loading import LoadingWatch
 from ensemblectl.saving.project.survey import read_project_arguments
 from ensemblectl.saving.reading.definition import to_object_name
 from ensemblectl.saving.reading.plain_results import Result
@@ -67,6 +69,10 @@ class _CopyRun:
     recording: Recording | None = None
     wrappers: Collection[str] = ()
     """See `ImportedProject.wrappers`."""
+    observer: ModuleObserver = field(default_factory=ModuleObserver)
+    loading: LoadingWatch | None = None
+    ineligible: Collection[str] = ()
+    """The models that cannot run as modules on a GPU. One that only has no export can."""
 
 
 def build_project(build: BuildRequest) -> SaveReport:
@@ -84,7 +90,9 @@ def build_project(build: BuildRequest) -> SaveReport:
     progress.show("importing the stored copy", is_slow=True)
     try:
         root = load_project(build.files, build.variables.defaults, rehearsal)
+        loading = LoadingWatch(root)
         start_project_app()
+        loading.mark_started(is_app=build.survey.entry.app is not None)
     except Exception as error:  # the user's code may raise anything
         cause = str(error) if isinstance(error, EnsembleError) else summarize_error(error)
         raise ReproductionError(f"the stored copy cannot be imported: {cause}") from error
@@ -93,6 +101,7 @@ def build_project(build: BuildRequest) -> SaveReport:
     run_copy = _record_copy if build.survey.ledger.has_side_effects else _compare_copy
     copy = run_copy(build, finder, progress)
     obstacles = _list_obstacles(copy.models, build)
+    copy = replace(copy, loading=loading, ineligible=frozenset(obstacles))
     opened = {name for name, obstacle in obstacles.items() if obstacle in (build.obstacle, _NOT_NAMED, RELOADED)}
     isolation = plan_isolation(build.originals, environment, build.paths.external)
     cause = "others cannot be converted"
@@ -110,6 +119,7 @@ def build_project(build: BuildRequest) -> SaveReport:
                 raise
             cause = describe_failure_with_members(error)
             break
+    copy = replace(copy, ineligible=copy.models.keys())
     return _save(build, copy, dict.fromkeys(copy.models, cause) | obstacles, isolation)
 
 
@@ -185,8 +195,10 @@ def _record_copy(build: BuildRequest, finder: ModelFinder, progress: Progress) -
         objects = {name: found.model for name, found in models.items() if found.obstacle is None}
         definition = read_project_arguments(build.request, build.survey.file_arguments, objects).definition
         sample = arguments.sample.take(last_rows[:reserved])
-        recording.gpu_use = devices.find_gpu_use(definition, sample, progress, runs_once=True, is_project=True)
-    return _CopyRun(reference, rows, models, recording)
+        recording.gpu_use = devices.find_gpu_use(
+            definition, sample, progress, recorder.observer, runs_once=True, is_project=True
+        )
+    return _CopyRun(reference, rows, models, recording, observer=recorder.observer)
 
 
 def _compare_result(
@@ -196,7 +208,8 @@ def _compare_result(
     expected = reference.results[row]
     reference = reference.add_varying(find_process_keys(expected, result, finder.root))
     pair = [each.mask(reference.varying) for each in (expected, result)]
-    if not have_same_results(pair[:1], pair[1:]):
+    # On a GPU, two processes may choose other kernels. The planned records are compared again, with their noise.
+    if not have_same_results(pair[:1], pair[1:]) and not devices.may_use_gpu():
         raise ReproductionError(f"the stored copy gives another result than the project for record {position + 1}")
     return reference
 
@@ -221,9 +234,12 @@ def _compare_copy(build: BuildRequest, finder: ModelFinder, progress: Progress) 
         # The first record of a model also loads it.
         has_new_model = finder.count_models() > known
         seconds += 0 if has_new_model else time.process_time() - started
-        if has_new_model or row < _MIN_PLANNED_RECORDS or seconds < _PLANNING_SECONDS:
-            rows.append(row)
         reference = _compare_result(reference, row, result, finder, arguments.sample.positions[row])
+        differs = not have_same_results(
+            [reference.results[row].mask(reference.varying)], [result.mask(reference.varying)]
+        )
+        if has_new_model or differs or row < _MIN_PLANNED_RECORDS or seconds < _PLANNING_SECONDS:
+            rows.append(row)
     return _CopyRun(reference, rows, finder.split_weight_sets(finder.list_models(build.survey.entry.module)))
 
 
@@ -259,6 +275,11 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str], iso
     members = {name: model for name, model in models.items() if name not in obstacles}
     objects = {name: model.model for name, model in members.items()}
     arguments = read_project_arguments(request, build.survey.file_arguments, objects)
+    # On a GPU, no model is exported, so any obstacle is that of the module.
+    ineligible = obstacles if devices.may_use_gpu() else copy.ineligible
+    eligible = {name: model for name, model in models.items() if name not in ineligible and model.obstacle is None}
+    assert copy.loading is not None
+    modules, loading = copy.loading.describe_modules(eligible)
     project = ImportedProject(
         files=build.files,
         digests=build.digests,
@@ -271,8 +292,10 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str], iso
         varying=reference.varying,
         reason=_explain_no_members(request.members, has_models=bool(models)),
         wrappers=members.keys() & copy.wrappers,
+        loading=loading,
     )
-    definition = replace(arguments.definition, project=project, allows_engines=list(request.members) != [NO_MEMBER])
+    allows_engines = list(request.members) != [NO_MEMBER]
+    definition = replace(arguments.definition, modules=modules, project=project, allows_engines=allows_engines)
     arguments = replace(
         arguments,
         definition=definition,
@@ -280,6 +303,7 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str], iso
         ledger=build.survey.ledger,
         recording=copy.recording,
         included=request.include,
+        observer=copy.observer,
     )
     try:
         report = save_arguments(
@@ -333,6 +357,8 @@ class _CallRecorder:
         self._plain = plain
         self._finder = finder
         self._program = ImportedProgram(function, (), widens_halves=False)
+        self.observer = ModuleObserver()
+        self._program.observer = None if devices.may_use_gpu() else self.observer
         self._traces: list[ProgramTrace] = []
         self._wrappers: set[str] = set()
         """The keys of the models that are no longer traced, so that their inner networks are."""

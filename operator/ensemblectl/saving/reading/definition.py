@@ -67,6 +67,8 @@ class LiveModel:
     """Its preprocessing function, if that runs in the member; see `observing.composed`."""
     method: str | None = None
     """If the user has passed a bound method of the estimator `original`, or calls Keras' `predict`: its name."""
+    module_digest: str | None = None
+    """If it only stands for a torch module of the program: what determines that module's profile."""
 
     @property
     def is_bare_estimator(self) -> bool:
@@ -143,6 +145,8 @@ class Definition:
     """See `Record.omitted`."""
     predict: PredictLayout | None = None
     """Set if `combine` calls the models itself. Each of the `functions` then only names the arguments of some."""
+    modules: Sequence[LiveModel] = ()
+    """The torch models of `predict` that may run as they are on a GPU, whether or not they are among `models`."""
     project: ImportedProject | None = None
     """Set if `combine` calls the function of a project."""
     varying: VaryingKeys = ()
@@ -202,7 +206,7 @@ def read_definition(members: Mapping[str, Any], combine: Any, record: Record, *,
     for name, entry in members.items():
         original, preprocess = _split_entry(name, entry)
         original, method = _split_bound_method(name, original)
-        kind = _identify(name, original)
+        kind = find_kind(name, original)
         selection = None if preprocess is not None else _select_keys(name, original, record)
         known = [(function.function, function.selection) for function in functions]
         if (preprocess, selection) not in known:  # unlike `is`, this finds a bound method that was looked up twice
@@ -293,7 +297,7 @@ def _split_bound_method(name: str, model: Any) -> tuple[Any, str | None]:
         is_served = method == _find_default_method(estimator)
     else:
         is_served = library == "sklearn" and method in METHODS and hasattr(estimator, "predict")
-    is_tabular = is_served and getattr(estimator, method) == model and _identify(name, estimator) is Kind.TABULAR
+    is_tabular = is_served and getattr(estimator, method) == model and find_kind(name, estimator) is Kind.TABULAR
     return (estimator, method) if is_tabular else (model, None)
 
 
@@ -311,7 +315,8 @@ def is_proxy(model: Any) -> bool:
     return hasattr(model, "no_such_attribute")
 
 
-def _identify(name: str, model: Any) -> Kind:
+def find_kind(name: str, model: Any) -> Kind:
+    """Return the kind of a model, or raise `SaveError` if it is none."""
     libraries = _list_libraries(model)
     if libraries.intersection(_KERAS_LIBRARIES):  # on its torch backend, a Keras model is a torch module too
         return Kind.KERAS

@@ -82,6 +82,21 @@ def _limit_paths(paths: set[str]) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True)
+class ModuleLoading:
+    """When a project loads the torch modules that may run as they are. Each collection has their names."""
+
+    root: str
+    """That of the private copy."""
+    identities: Mapping[str, ModelIdentity]
+    after_import: Collection[str]
+    """Each worker loads these itself."""
+    in_records: Collection[str]
+    """Only a record loads these."""
+    thread: str | None
+    """The name of a thread that the project has started for itself."""
+
+
+@dataclass(frozen=True)
 class ImportedProject:
     """A stored project, whose models are not pickled."""
 
@@ -103,3 +118,5 @@ class ImportedProject:
     """Why no call is planned, if it has no members."""
     wrappers: Collection[str] = ()
     """The members that have networks within them, which are tried instead if none of their own calls is planned."""
+    loading: ModuleLoading | None = None
+    """Set if it may have torch modules."""

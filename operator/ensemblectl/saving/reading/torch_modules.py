@@ -10,17 +10,8 @@ from typing import Any
 
 import torch
 
-from ensemble_runtime.models.devices.torch_placement import HALF_DTYPES, list_tensors
+from ensemble_runtime.models.devices.torch_placement import HALF_DTYPES, list_tensors, unwrap_module
 from ensemble_runtime.programs.functions.tensors.calls import PREDICT_METHODS
-
-_PARALLEL_WRAPPERS = (torch.nn.DataParallel, torch.nn.parallel.DistributedDataParallel)
-
-
-def unwrap_module(module: Any) -> Any:
-    """Return the module within `torch.compile` and DataParallel."""
-    while isinstance(module, _PARALLEL_WRAPPERS) or hasattr(module, "_orig_mod"):
-        module = module._orig_mod if hasattr(module, "_orig_mod") else module.module
-    return module
 
 
 def find_forward_substitute(module: Any) -> str | None:

@@ -177,6 +177,8 @@ class PlainEnsemble:
         """See `EnsembleLayout.keeps_state`. It is assumed until a probe has ruled it out."""
         self.record_class: type[dict[Any, Any]] = dict
         """A probe replaces it to observe the functions' lookups."""
+        self.takes_probes = True
+        """False on a GPU, where a synthetic record could fail an assertion, and with it the whole process."""
         self.is_sealed = False
         """Whether the functions must not run again, because they have side effects. The members still may."""
         self.watch_function: Watch = _watch_nothing

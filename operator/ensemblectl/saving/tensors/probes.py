@@ -67,7 +67,7 @@ class Probes:
 
 def run_probes(plain: PlainEnsemble, sample: Sample, layout: Record, folder: Path, *, has_dtypes: bool) -> Probes:
     """Vary the first record. `folder` receives the files of other sizes, and a DataFrame `has_dtypes`."""
-    if plain.is_sealed:
+    if plain.is_sealed or not plain.takes_probes:
         return Probes((), (), None)
     texts = list_free_texts(layout)
     features = _drop_identifiers(plain, sample, layout.columns)

@@ -8,8 +8,8 @@ from typing import Any
 
 from ensemble_runtime.config import DeviceKind, Precision
 from ensemble_runtime.config.formats import SAVED_TORCH_CLASS
+from ensemble_runtime.models.modules.conventions import read_tf32_flags
 from ensemblectl.saving.reading.definition import Kind, LiveModel
-from ensemblectl.saving.reading.gpu_state import read_tf32_flags
 from ensemblectl.saving.writing.settings.edits import Tree, get_value
 
 

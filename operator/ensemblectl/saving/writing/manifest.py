@@ -24,6 +24,8 @@ from ensemblectl.saving.tensors.rules import RuleSetup
 from ensemblectl.saving.tensors.signature import SavedSignature
 
 _HEADING = "# Written by ensemblectl.save."
+_MODULE_BATCH_SIZES = (1, 4, 8, 16, 32)
+"""A replica has too few workers to fill a larger batch, whose graph would only take memory."""
 _CODE_NOTICE = "It runs your own code, which a cluster must allow."
 
 
@@ -103,11 +105,20 @@ def _describe_member(
         fields["returns"] = layout.output.tensors
     if layout.is_serialized or signature.members[index].has_any_count:  # the rows of a batch need equal shapes
         fields["batch_sizes"] = (1,)
+    elif _has_small_calls(signature, layout.member):
+        fields["batch_sizes"] = _MODULE_BATCH_SIZES
     if rule is not None:
         fields["weight"] = rule.weights[index]
         fields["predictions"] = Predictions.LOGITS if layout.name in rule.logits else None
     source = ModelSource(**_locate(stored.path, folder, stored.source["format"]), **stored.source)
     return _dump(MemberSpec(name=layout.member, model=source, **fields))
+
+
+def _has_small_calls(signature: SavedSignature, member: str) -> bool:
+    """Return whether a member is a module that gets about one row from each worker."""
+    modules = () if signature.layout.predict is None else signature.layout.predict.modules.values()
+    shapes = [shape for module in modules if module.member == member for shape in module.example.shapes]
+    return bool(shapes) and all(shape[:1] <= (2,) for shape in shapes)
 
 
 def format_manifest(name: str, spec: Mapping[str, Any]) -> str:

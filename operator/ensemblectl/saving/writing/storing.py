@@ -20,6 +20,7 @@ from ensemble_runtime.config import DeviceKind, ModelFormat, Precision, TensorSp
 from ensemble_runtime.config.formats import SAVED_CLASS, SAVED_TORCH_CLASS
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.models.backends.python import ENTRY_FILE
+from ensemble_runtime.models.modules.conventions import read_tf32_flags
 from ensemble_runtime.programs.functions.layout import CLASSES_KEY
 from ensemble_runtime.programs.functions.pickled.archive import write_archive
 from ensemble_runtime.programs.functions.pickled.keras_models import PicklableKerasModel
@@ -42,7 +43,6 @@ from ensemblectl.saving.formats.stored import (
 from ensemblectl.saving.packing.captures import Captures
 from ensemblectl.saving.packing.pickling import pickle_objects
 from ensemblectl.saving.reading.definition import Kind, LiveModel
-from ensemblectl.saving.reading.gpu_state import read_tf32_flags
 from ensemblectl.saving.running.plain import PlainEnsemble
 from ensemblectl.saving.running.prober import Prober, call_with_limit, silence_output
 from ensemblectl.saving.tensors.padding import list_padded_rows
@@ -118,6 +118,8 @@ def _add_precision(stored: StoredMember, model: LiveModel) -> StoredMember:
 
 def _is_torch_code(model: LiveModel) -> bool:
     """Return whether a Python member can follow its cell to a GPU."""
+    if model.module_digest is not None:
+        return True
     if model.preprocess is not None:  # nothing can move the tensors within its arguments
         return False
     if model.kind is Kind.KERAS:
@@ -208,6 +210,8 @@ def _write_python_member(task: MemberTask) -> StoredMember:
     objects = {"model": model, CLASSES_KEY: task.layout.arguments.structure.classes}
     if task.model.preprocess is not None:
         objects["preprocess"] = task.model.preprocess
+    if task.model.module_digest is not None:  # the digest of the file is the key of the module's profiles
+        objects["module"] = task.model.module_digest
     pickled = pickle_objects(f"member '{task.model.name}'", objects, [task.layout.arguments], captures=task.captures)
     is_torch = _is_torch_code(task.model)
     class_name = SAVED_TORCH_CLASS if is_torch else SAVED_CLASS

@@ -144,11 +144,14 @@ class FolderWriter:
         observation = self.observation
         definition = observation.plain.definition
         app = None if definition.project is None else definition.project.app
+        modules = {} if definition.predict is None else definition.predict.modules
         options = {
             "varyingResults": list(map(list, definition.varying)),
             "listRecords": observation.has_list_records,
             "sideEffects": observation.plain.is_sealed,
             "stateful": observation.is_stateful,
+            "modules": [] if observation.gpu is not None else [module.member for module in modules.values()],
+            "gpuTolerance": observation.gpu_tolerance,
             "gpu": observation.gpu and observation.gpu.model_dump(by_alias=True),
             "app": app and app.model_dump(by_alias=True, exclude_defaults=True),
         }
@@ -180,7 +183,7 @@ class FolderWriter:
             values.append(Value(structure=Structure(kind="leaf"), leaves=(frame,)))
         if definition.keeps_types and any(member.call.is_torch for member in layout.members):
             values.append(Value(structure=Structure(kind="leaf"), leaves=(Leaf(form=Form.TORCH),)))
-        models = definition.models if definition.predict is None else self.observation.originals
+        models = definition.models if definition.predict is None else self._list_named_models()
         pickled = pickle_objects(
             "the functions",
             objects,
@@ -196,6 +199,11 @@ class FolderWriter:
         write_archive(self.folder / FUNCTIONS, pickled.header, layout, pickled.content)
         return describe_file(self.folder / FUNCTIONS, self.folder, pickled.header.pins)
 
+    def _list_named_models(self) -> list[LiveModel]:
+        """Return the models of `predict` that its pickle holds under their names."""
+        models = (*self.observation.modules, *self.observation.originals)
+        return list({model.name: model for model in models}.values())
+
     def _add_digests(self, members: Sequence[StoredMember]) -> EnsembleLayout:
         """Return the layout, with which a server of `predict` notices that a member's file has been replaced."""
         layout = self.signature.layout
@@ -207,7 +215,9 @@ class FolderWriter:
         changes: dict[str, Any] = {"digests": digests}
         project = self.observation.plain.definition.project
         if project is not None:
-            planned = {call.model for call in layout.predict.calls} if self.observation.originals else ()
+            planned = {call.model for call in layout.predict.calls} & {
+                model.name for model in self.observation.originals
+            }
             changes["identities"] = {name: project.identities[name] for name in sorted(planned)}
         return layout.model_copy(update={"predict": layout.predict.model_copy(update=changes)})
 

@@ -10,6 +10,7 @@ from typing_extensions import TypedDict
 
 from ensemble_runtime.config import BatchSize, Device, Member, Name, Schema, TensorSpec
 from ensemble_runtime.config.base import optional
+from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
 from ensemble_runtime.config.verification import Verification
 from ensemble_runtime.models.partition.simulated_costs import SimulatedCosts
 
@@ -40,6 +41,7 @@ class ProfileRequest(Schema):
     skip_layers: bool = Field(False, description="Whether a full profile leaves out the layers.")
     data: Path | None = Field(None, description="A file with the rows to profile on; see `batches.read_sample`.")
     verification: Verification | None = optional("The samples file, whose rows replace synthetic ones.")
+    program: TransformProfileRequest | None = optional("The saved program, if the members run as its modules.")
     turns: int = Field(1, ge=1, description="The number of members that are expected to share a CPU set.")
     known: tuple[KnownSize, ...] = Field(
         (), description="Existing points of one member and device, for which only fusion and layers are profiled."

@@ -27,8 +27,8 @@ from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE, TransformProfileRequest
 from ensemble_runtime.config.transforms.spec import (
     derive_request_signature,
+    find_functions_options,
     get_memory_budget,
-    has_side_effects,
     list_transform_files,
 )
 from ensemble_runtime.data.storage.cache import fetch
@@ -86,7 +86,8 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
     # Loading may have had a higher peak than a record has, but each forked worker adds that of its record.
     released = _reset_peak(loaded) if is_forked else 0
 
-    if has_side_effects(request):
+    options = find_functions_options(request)
+    if options is not None and (options.side_effects or options.was_saved_on_gpu):
         measurement = _describe_saved_costs(stored, costs)
     else:
         measurement = _measure_chain(chain, len(request.members), given, next(iter(stored), None))
@@ -167,7 +168,7 @@ def _read_stored_requests(
 
 
 def _describe_saved_costs(stored: Sequence[StoredRequest], costs: RecordCosts | None) -> _Measurement:
-    """Return what `save` has measured, because only a client's record may run functions with side effects."""
+    """Return what `save` has measured, for functions that have side effects, or that need a GPU."""
     if costs is None:
         return _Measurement("its functions have side effects", {1: 0.0})
     return _Measurement("the records of `save`", {1: costs.seconds}, costs.rows, count_bytes(stored[0].inputs))

@@ -235,6 +235,8 @@ def check_in_place(running: RuntimeConfig, desired: RuntimeConfig, *, is_startin
     if reasons:
         return InPlaceChange(reasons[0])
     has_new_files = replaced or has_new_transform_files(running, desired)
+    if has_new_files and desired.list_module_cells():
+        return InPlaceChange("the process of a GPU has imported the program, and can hold only one version of it")
     if desired.in_place and (has_new_files or desired.verification != running.verification):
         return _replace_workers(desired)
     loads = expand_fused_groups(desired, (member.name for member in replaced))

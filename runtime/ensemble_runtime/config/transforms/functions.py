@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 from pydantic import Field, StringConstraints
 
-from ensemble_runtime.config.base import Schema, optional
+from ensemble_runtime.config.base import MAX_MEMBERS, Name, Schema, optional
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
 from ensemble_runtime.migrations.saved_folders import OLD_FUNCTIONS_ROLES
 
@@ -41,6 +41,7 @@ class GpuNeeds(Schema):
 
     memory_mib: int = Field(ge=1, le=2**20, description="The weights and the peak of a record, without the context.")
     record_ms: float = Field(gt=0, le=86_400_000, description="The time of a record, from which the rate is predicted.")
+    busy_ms: float | None = optional("The part of that time in which kernels run. Further workers fill the rest.", gt=0)
 
 
 class AppOptions(Schema):
@@ -113,6 +114,12 @@ class FunctionsOptions(TransformOptions):
     discard_writes: bool = Field(False, description="Written files may be lost where a replica cannot keep them.")
     time_zone: str | None = optional("The local time zone of the functions, unless TZ is set.", max_length=64)
     gpu: GpuNeeds | None = optional("The workers of `predict` run on GPUs, with all its models.")
+    modules: tuple[Name, ...] = Field(
+        (), max_length=MAX_MEMBERS, description="The members that run on a GPU as the program's own torch modules."
+    )
+    gpu_tolerance: float | None = optional(
+        "If `save` has run the program on a GPU: the difference in its results that rounding explains.", gt=0, le=1
+    )
     varying_results: tuple[tuple[str, ...], ...] = Field(
         (),
         max_length=64,
@@ -131,6 +138,8 @@ class FunctionsOptions(TransformOptions):
             raise ValueError("`sideEffects` excludes `batched`, which repeats records; save the ensemble again")
         if self.gpu is not None and not self.predict:
             raise ValueError("`gpu` needs `predict`; remove it")
+        if self.modules and (self.gpu is not None or not self.predict):
+            raise ValueError("`modules` needs `predict`, and excludes `gpu`; save the ensemble again")
         if self.app is not None and not self.predict:
             raise ValueError("`app` needs `predict`; save the ensemble again")
         return ItemSignature(self.inputs, self.outputs or parts.outputs)
@@ -144,6 +153,11 @@ class FunctionsOptions(TransformOptions):
     def reads_members(self) -> bool:
         """See `TransformOptions.reads_members`."""
         return self.outputs is not None and not self.postprocess
+
+    @property
+    def was_saved_on_gpu(self) -> bool:
+        """Whether the program needs a GPU to be fast, so that no check and no profile runs it on a CPU."""
+        return self.gpu_tolerance is not None
 
     @property
     def last_function(self) -> str:

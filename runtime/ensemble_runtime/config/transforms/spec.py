@@ -225,9 +225,30 @@ def name_record_results(ensemble: Transformable) -> str | None:
 
 def has_gpu_function(ensemble: Transformable) -> bool:
     """Return whether a saved `predict` has GPU code of its own. It parses nothing, for the scheduler's sake."""
+    return _peek_option(ensemble, "gpu") is not None
+
+
+def list_module_members(ensemble: Transformable) -> list[str]:
+    """Return the members that a GPU runs as modules of the saved program. A partition needs the member's export."""
+    names = _peek_option(ensemble, "modules")
+    if not isinstance(names, list | tuple):
+        return []
+    return [member.name for member in ensemble.members if member.name in names and member.partition is None]
+
+
+def list_gpu_bound_members(ensemble: Transformable) -> list[str]:
+    """Return the members that have run on a GPU during `save`, and have no engine for a CPU."""
+    if has_gpu_function(ensemble):
+        return [member.name for member in ensemble.members]
+    return [] if _peek_option(ensemble, "gpuTolerance") is None else list_module_members(ensemble)
+
+
+def _peek_option(ensemble: Transformable, name: str) -> Any:
+    """Return an option of the saved functions as it is written, or None."""
     first = ensemble.transforms[0] if ensemble.transforms else None
-    is_saved = first is not None and first.type == FunctionsOptions.type_name
-    return first is not None and is_saved and (first.options or {}).get("gpu") is not None
+    if first is None or first.type != FunctionsOptions.type_name:
+        return None
+    return (first.options or {}).get(name)
 
 
 def can_run_in_place(ensemble: Transformable) -> bool:

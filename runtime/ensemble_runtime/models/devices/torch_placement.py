@@ -158,3 +158,19 @@ def _find_tensors(value: Any, depth: int) -> Iterator[Any]:
     elif depth and isinstance(value, dict | list | tuple):
         for child in value.values() if isinstance(value, dict) else value:
             yield from _find_tensors(child, depth - 1)
+
+
+def move_module(module: Any, device: Any) -> None:
+    """Move all tensors of a module to a device."""
+    module.to(device)
+    for tensor in list_tensors(module):
+        if tensor.is_cpu and not tensor.is_quantized:
+            tensor.data = tensor.data.to(device)
+
+
+def unwrap_module(module: Any) -> Any:
+    """Return the module within `torch.compile` and DataParallel."""
+    parallel_wrappers = (torch.nn.DataParallel, torch.nn.parallel.DistributedDataParallel)
+    while isinstance(module, parallel_wrappers) or hasattr(module, "_orig_mod"):
+        module = module._orig_mod if hasattr(module, "_orig_mod") else module.module
+    return module

@@ -4,5 +4,7 @@ The model's own method is always right, but a member may be faster. Live calls a
 timed (`place_selection`) and compared (`guarded_members`). In place, `local_members` runs the members, and `local_rule`
 combines them. `direct_calls` does the same for estimators without a member, and `padder` prepares calls for GPUs.
 
+On a GPU, a torch module needs no such member: `module_calls` runs the module itself, which `module_loading` finds.
+
 Only counters go back up to the worker, through `WorkerCounters`.
 """

@@ -10,6 +10,7 @@ from pydantic import BaseModel, ConfigDict, Field, model_validator
 
 from ensemble_runtime.data.tables.frame_columns import Column
 from ensemble_runtime.migrations.saved_folders import drop_old_record_fields
+from ensemble_runtime.models.modules.conventions import Convention
 
 Scalar = None | bool | int | float | str
 IndexRanges = tuple[tuple[float, float], ...]
@@ -253,6 +254,36 @@ class ModelIdentity(_Stored):
     fingerprint: str
     is_weight_set: bool = Field(False, exclude_if=not_)
     """Whether the code loads these weights, among others, into a network that it keeps."""
+    casts: tuple[tuple[str, str], ...] = Field((), exclude_if=not_)
+    """For a module: each dtype to which the code may convert it only on a GPU, with the digest after that."""
+
+
+class ExampleCall(_Stored):
+    """The arguments of a module without their values; see `models.modules.trees`."""
+
+    model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+
+    skeleton: bytes
+    shapes: tuple[tuple[int, ...], ...]
+    channels_last: tuple[int, ...] = ()
+    """The positions of the tensors with that memory format."""
+
+
+class ModuleLayout(_Stored):
+    """A torch module of the program, which runs as it is on a GPU."""
+
+    member: str
+    """Its name in the manifest, or in the metrics if the workers run on GPUs themselves."""
+    method: str
+    group: int
+    """Modules that have always had equal arguments share it, and run side by side."""
+    convention: Convention
+    example: ExampleCall
+    """Its largest call."""
+    is_exported: bool = False
+    """Whether the member's file is an engine for CPUs. Otherwise it only gives the allocation matrix a column."""
+    identity: ModelIdentity | None = None
+    """Set if it belongs to a project."""
 
 
 class PredictLayout(_Stored):
@@ -272,6 +303,8 @@ class PredictLayout(_Stored):
     """Set if its workers are meant to run on GPUs."""
     identities: dict[str, ModelIdentity] | None = Field(None, exclude_if=lambda identities: identities is None)
     """Set if the function is that of a project, which loads its models itself. By the name of each model."""
+    modules: dict[str, ModuleLayout] = Field({}, exclude_if=not_)
+    """By the name of each model."""
 
 
 class OriginalLayout(_Stored):

@@ -21,7 +21,12 @@ from ensemble_runtime.checks.samples import REPLICA_REQUESTS, read_samples
 from ensemble_runtime.checks.tolerances import get_tolerance
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
-from ensemble_runtime.config.transforms.spec import find_functions_options, has_gpu_function, has_side_effects
+from ensemble_runtime.config.transforms.spec import (
+    Transformable,
+    find_functions_options,
+    has_gpu_function,
+    has_side_effects,
+)
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.data.storage.cache import FetchedModel, verified_path
 from ensemble_runtime.errors import VerificationError
@@ -152,9 +157,24 @@ class TransformCheck:
 def _choose_result_tolerance(chain: Chain) -> tolerances.Tolerance:
     """A function with GPU code may have been saved on another kind of device. Its only member has its precision."""
     ensemble = chain.transforms[0].context.ensemble
-    if ensemble is None or not has_gpu_function(ensemble):
+    if ensemble is None:
+        return tolerances.POSTPROCESSING
+    has_module_cells = isinstance(ensemble, RuntimeConfig) and bool(ensemble.list_module_cells())
+    measured = find_program_tolerance(ensemble, has_module_cells=has_module_cells)
+    if measured is not None:
+        return measured
+    if not has_gpu_function(ensemble):
         return tolerances.POSTPROCESSING
     return allow_decisions(get_tolerance(ensemble.members[0].precision, DeviceKind.GPU))
+
+
+def find_program_tolerance(ensemble: Transformable, *, has_module_cells: bool) -> tolerances.Tolerance | None:
+    """Return the tolerance of the stored results, if the program's own modules compute them or have, on a GPU."""
+    options = find_functions_options(ensemble)
+    if options is not None and options.gpu_tolerance is not None:
+        return tolerances.Tolerance(options.gpu_tolerance, is_measured=True)
+    # The results are those of a CPU, and the program may choose 16 bits on a GPU. Each cell has its own reference.
+    return tolerances.Tolerance(tolerances.HALF.relative, is_measured=True) if has_module_cells else None
 
 
 def is_checked_on_requests(config: RuntimeConfig) -> bool:

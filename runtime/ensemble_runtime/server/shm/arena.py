@@ -44,6 +44,7 @@ from ensemble_runtime.models.members.preprocess_cache import CACHE_LOCKS, CacheR
 from ensemble_runtime.server.shm.analysis_table import AnalysisTable
 from ensemble_runtime.server.shm.codes import ACTIVE, HIGH, NORMAL, RETRY, SLOT, TAILS
 from ensemble_runtime.server.shm.gateway_tables import GatewayTables, RecordLock
+from ensemble_runtime.server.shm.module_link import ModuleLink
 from ensemble_runtime.server.shm.request_table import RequestTable, TraceTable
 from ensemble_runtime.server.shm.rings import (
     ENTRY_BYTES,
@@ -115,6 +116,10 @@ class Geometry:
         busy = {i for i, cell in enumerate(config.cells) if self.in_flight[i] > 1 or cell.device in remotes}
         return frozenset(p for p, hosted in enumerate(self.processes) if not busy.isdisjoint(hosted))
 
+    def list_module_processes(self, config: RuntimeConfig) -> list[int]:
+        """Return the processes that run modules of the saved program. Each GPU has at most one."""
+        return sorted({self.hosts[cell] for cell in config.list_module_cells()})
+
     def siblings(self, process: int) -> frozenset[int]:
         """Return a prediction process and all processes that share a member with it."""
         return frozenset(p for cell in self.processes[process] for p in self.processes_of[self.member_of[cell]])
@@ -129,10 +134,12 @@ class Geometry:
         cell_groups = computed_cells(config)
         workers = {cell: place for place, cells in enumerate(cell_groups) for cell in cells}
         shared = find_shared_processes(config)
+        module_cells = config.list_module_cells()
         hosts: list[object] = []
         for index, cell in enumerate(config.cells):
             worker = workers[index]
-            hosts.append(cell.device if cell.device in together else shared.get(worker, worker))
+            host = cell.device if cell.device in together else shared.get(worker, worker)
+            hosts.append(("modules", cell.device) if index in module_cells else host)
         numbers = {host: process for process, host in enumerate(dict.fromkeys(hosts))}
         processes = _group_indices([numbers[host] for host in hosts], len(numbers))
         places = {member.name: place for place, member in enumerate(config.members)}
@@ -283,6 +290,8 @@ class Arena:
         self.versions = VersionTable(config, len(geo.processes), geo.gateways)
         self.analysis = AnalysisTable(len(config.members), geo.gateways)
         self.transforms = TransformTable(config)
+        self.module_links = {process: ModuleLink() for process in geo.list_module_processes(config)}
+        """By the number of each prediction process that runs modules of the saved program."""
         self.version_number = 0
         """The version that `config` belongs to; see `at`."""
 

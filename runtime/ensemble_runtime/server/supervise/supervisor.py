@@ -84,6 +84,7 @@ from ensemble_runtime.server.supervise.transform_workers import (
     record_transform_exit,
 )
 from ensemble_runtime.server.supervise.updates import UpdateFile, Updater
+from ensemble_runtime.server.workers.modules.process import run_module_cells
 from ensemble_runtime.server.workers.prediction_process import run_prediction
 from ensemble_runtime.server.workers.remote.process import run_remote
 from ensemble_runtime.server.workers.remote.wire import read_authorization
@@ -486,6 +487,8 @@ class Supervisor:
         doorbells = self.doorbells.only(self.arena.geometry.siblings(process))
         if self._kinds[process] is None:
             return run_remote(self.arena, doorbells, process)
+        if process in self.arena.module_links:
+            return run_module_cells(self.arena, process)
         return run_prediction(self.arena, doorbells, process, self.models)
 
     def _run_transform_worker(self, role: str) -> int:

@@ -167,7 +167,8 @@ def add_saved_comparisons(report: VerificationReport, manifest: Manifest, served
     if not has_differences:
         return replace(report, saved=comparisons)
 
-    steps = check_steps(manifest, saved.file, saved.samples)
+    # A program's modules are no step that could run alone.
+    steps = [] if served.tolerance.is_measured else check_steps(manifest, saved.file, saved.samples)
     if any(not step.reads_clock for step in steps):
         return replace(report, saved=comparisons, steps=steps)
     if steps:  # the stored results are those of another day

@@ -11,10 +11,11 @@ import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from ensemble_runtime.checks import tolerances
+from ensemble_runtime.checks.requests import RecordCosts
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.programs.functions.predict.methods import CALL
 from ensemblectl.saving.errors import DependenceError, SaveError, UnconvertedError
@@ -22,7 +23,19 @@ from ensemblectl.saving.observing.observation import Observation, Workspace
 from ensemblectl.saving.observing.observer import observe_program
 from ensemblectl.saving.observing.predict import devices
 from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
-from ensemblectl.saving.observing.predict.planning import PlannedMember, plan_members, plan_placeholder
+from ensemblectl.saving.observing.predict.modules import (
+    ModulePlan,
+    PlannedModule,
+    explain_missing_cells,
+    measure_unshared_bytes,
+    plan_modules,
+)
+from ensemblectl.saving.observing.predict.planning import (
+    PlannedMember,
+    add_module_members,
+    plan_members,
+    plan_placeholder,
+)
 from ensemblectl.saving.observing.predict.programs import ImportedProgram, ProgramCopy
 from ensemblectl.saving.observing.predict.recording import Recording, begin_recording, mask_varying
 from ensemblectl.saving.observing.predict.reference import ReferenceResults, run_reference
@@ -75,13 +88,15 @@ def _plan_function(
 ) -> Observation:
     """Return the plan with members, or else that in which every model runs as it is."""
     use = recording.gpu_use
-    kept_use = use if workspace.allows_gpus else None
+    if use is not None and workspace.allows_gpus:
+        return _plan_on_gpu(workspace, devices.describe_program(definition, use), expected, recording, use)
 
-    reason = _explain_whole_function(definition, kept_use)
+    if use is not None:  # its copy runs on the CPU, and shows nothing of the calls on a GPU
+        definition = replace(definition, modules=())
+    reason = _explain_no_models(definition)
     if reason is None:
         # The members must be built from the models as they are pickled, and the function may have changed them.
         current = replace(definition, models=read_models({model.name: model.original for model in definition.models}))
-        devices.keep_precisions(current.models, kept_use)
         cleanup.enter_context(preserve_user_state(current))
         try:
             observation = _observe(workspace, current, expected, recording)
@@ -91,17 +106,68 @@ def _plan_function(
             reason = str(error)
             _reject_wrappers(definition, {model.name: reason for model in definition.models})
         else:
-            reason = devices.explain_unplanned_gpu_work(kept_use, observation.planned_models)
-            if reason is None:
-                return devices.place_on_cpus(observation, use, allows_gpus=workspace.allows_gpus)
+            return devices.place_on_cpus(observation, use, allows_gpus=workspace.allows_gpus)
 
-    observation = _observe(workspace, devices.describe_program(definition, use), expected, recording)
-    if kept_use is not None:
-        return devices.place_on_gpus(observation, kept_use, reason)
+    observation = _observe(
+        workspace, replace(devices.describe_program(definition, use), models=()), expected, recording
+    )
     may_have_estimators = definition.allows_engines and "sklearn.base" in sys.modules  # see `SaveReport.estimators`
     outcome = "no model has a member" if may_have_estimators else "every model runs as it is"
     observation = replace(observation, calls={_name_placeholder(definition): f"{outcome}, because {reason}"})
     return devices.place_on_cpus(observation, use, allows_gpus=workspace.allows_gpus)
+
+
+@dataclass(frozen=True)
+class _GpuRun:
+    """How a program that has used a GPU is observed there."""
+
+    tolerance: float
+    plan: ModulePlan
+    has_cells: bool
+    """Whether the modules become members. Otherwise the workers run them, on GPUs of their own."""
+
+
+def _plan_on_gpu(
+    workspace: Workspace, definition: Definition, expected: Sequence[Result], recording: Recording, use: GpuUse
+) -> Observation:
+    """Return the plan of a program that keeps its GPU. No torch model is exported, or runs on a CPU."""
+    has_side_effects = workspace.ledger.has_side_effects
+    plan = plan_modules(definition, workspace.observer)
+    tolerance = _find_gpu_tolerance(workspace, definition, expected, use)
+    reason = _explain_no_models(definition) or devices.explain_own_gpu_work(use)
+    reason = reason or devices.explain_unplanned_gpu_work(use, plan)
+    reason = reason or explain_missing_cells(definition, workspace.observer, plan, has_side_effects=has_side_effects)
+    if reason is None:
+        others = [model for model in definition.models if model.kind is not Kind.TORCH]
+        run = _GpuRun(tolerance, plan, has_cells=True)
+        try:
+            observation = _observe(workspace, replace(definition, models=others), expected, recording, run)
+        except DependenceError:
+            raise
+        except SaveError as error:
+            reason = str(error)
+        else:
+            modules = list(plan.modules.values())
+            rows = sum(module.rows for module in modules) / len(observation.plain.definition.models)
+            costs = RecordCosts(use.own_seconds, rows, measure_unshared_bytes(definition, modules))
+            return devices.place_on_cpus(replace(observation, costs=costs), use, allows_gpus=True)
+
+    run = _GpuRun(tolerance, plan, has_cells=False)
+    observation = _observe(workspace, replace(definition, models=()), expected, recording, run)
+    observation = replace(observation, costs=RecordCosts(use.record_seconds, 1.0, recording.memory_bytes))
+    busy_seconds = 0.0 if has_side_effects else devices.measure_busy_seconds(definition, workspace.sample)
+    return devices.place_on_gpus(observation, use, reason, busy_seconds)
+
+
+def _find_gpu_tolerance(workspace: Workspace, definition: Definition, expected: Sequence[Result], use: GpuUse) -> float:
+    """Return the measured tolerance of the results, or else the usual one for the program's precision."""
+    from ensemblectl.saving.observing.predict.noise import measure_tolerance  # it imports torch
+
+    usual = tolerances.HALF.relative if use.precisions else tolerances.TF32.relative
+    if workspace.ledger.has_side_effects:
+        return usual
+    workspace.progress.show("measuring the rounding on the GPU")
+    return measure_tolerance(definition, workspace.sample, expected) or usual
 
 
 def _name_placeholder(definition: Definition) -> str:
@@ -117,14 +183,11 @@ def _reject_wrappers(definition: Definition, causes: Mapping[str, str]) -> None:
         raise UnconvertedError(rejected)
 
 
-def _explain_whole_function(definition: Definition, use: GpuUse | None) -> str | None:
+def _explain_no_models(definition: Definition) -> str | None:
     """Return why no call is planned, if that is known before any is traced."""
-    project = definition.project
-    if not definition.models:
-        return "`members` names no model" if project is None else project.reason
-    if project is not None and use is not None and use.precisions:  # a worker on a CPU would not recognize them
-        return "its models compute in 16 bits"
-    return devices.explain_own_gpu_work(use)
+    if definition.models:
+        return None
+    return "`members` names no model" if definition.project is None else definition.project.reason
 
 
 def _provide_reference(workspace: Workspace, definition: Definition) -> ReferenceResults:
@@ -134,30 +197,47 @@ def _provide_reference(workspace: Workspace, definition: Definition) -> Referenc
         return run_reference(definition, workspace.sample, workspace.progress, workspace.ledger)
 
 
-def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result], recording: Recording) -> Observation:
+def _observe(
+    workspace: Workspace, base: Definition, expected: Sequence[Result], recording: Recording, gpu: _GpuRun | None = None
+) -> Observation:
     """Raise `SaveError` with the reason, if `base` has models and no member can compute any of their calls."""
     assert base.combine is not None and base.predict is not None
     try:
-        program_class = ProgramCopy if base.project is None else ImportedProgram
-        program = program_class(base.combine, base.models, widens_halves=base.predict.widens_halves)
+        program = _load_program(base, keeps_gpu=gpu is not None)
     except Exception as error:  # loading runs the methods of the user's objects
         raise SaveError(summarize_error(error).removeprefix("SaveError: ")) from error
     started = time.monotonic()
+    has_unseen_modules = any(
+        workspace.observer.find(model.original) is None for model in base.models if model.kind is Kind.TORCH
+    )
+    program.observer = workspace.observer if has_unseen_modules else None
     traces = recording.provide_traces(workspace, base, program, len(expected))
+    program.observer = None
     if workspace.ledger.has_side_effects:
         base, expected, traces = mask_varying(base, expected, traces)
     record_seconds = max((time.monotonic() - started) / len(traces), min(trace.seconds for trace in traces))
     warnings = list(_describe_varying(base))
     drift = 0.0
     if workspace.ledger.has_independent_results:
-        drift = _measure_drift(base.models, expected[: len(traces)], [trace.results[0] for trace in traces], warnings)
+        pair = expected[: len(traces)], [trace.results[0] for trace in traces]
+        drift = _measure_drift(base.models, *pair, warnings) if gpu is None else _compare_on_gpu(*pair, gpu, warnings)
     obstacles: dict[str, str] = {}
     for trace in traces:
         obstacles = dict(trace.obstacles) | obstacles
     obstacles |= program.unsuitable
-    members = _plan_members(base, program, traces, obstacles)
+    plan = _plan_cpu_modules(workspace, base) if gpu is None else gpu.plan
+    has_cells = gpu is None or gpu.has_cells
+    members = _plan_members(base, program, traces, obstacles, has_modules=gpu is not None and bool(plan.modules))
+    modules = plan.modules
+    if has_cells:
+        members, modules = add_module_members(members, modules, len(traces))
+    members = members or [plan_placeholder(_name_placeholder(base), len(traces))]
+    layouts = {name: module.layout for name, module in modules.items()}
+    assert base.predict is not None
+    base = replace(base, predict=base.predict.model_copy(update={"modules": layouts}))
 
     plain = PredictEnsemble(base, program, members)
+    plain.takes_probes = gpu is None
     plain.prober.slowest_seconds = record_seconds
     plain.is_sealed = workspace.ledger.has_side_effects
     runs = []
@@ -178,9 +258,49 @@ def _observe(workspace: Workspace, base: Definition, expected: Sequence[Result],
         cases=cases,
         originals=base.models,
         calls=_describe_calls(plain, original_calls, obstacles),
-        planned_models={member.pattern.call.model for member in members}.difference(obstacles),
+        modules=[module.model for module in modules.values()],
+        module_notes=_describe_modules(modules, plan, gpu),
+        gpu_tolerance=None if gpu is None else gpu.tolerance,
         costs=recording.measure_costs(traces, len(members)) if plain.is_sealed else None,
     )
+
+
+def _load_program(base: Definition, *, keeps_gpu: bool) -> ProgramCopy:
+    assert base.combine is not None and base.predict is not None
+    if base.project is not None:
+        return ImportedProgram(base.combine, base.models, widens_halves=base.predict.widens_halves)
+    return ProgramCopy(base.combine, base.models, widens_halves=base.predict.widens_halves, keeps_gpu=keeps_gpu)
+
+
+def _plan_cpu_modules(workspace: Workspace, base: Definition) -> ModulePlan:
+    """Return the modules of a program that has not used a GPU, for a server that has one."""
+    plan = plan_modules(base, workspace.observer)
+    has_side_effects = workspace.ledger.has_side_effects
+    obstacle = explain_missing_cells(base, workspace.observer, plan, has_side_effects=has_side_effects)
+    return plan if obstacle is None else plan.reject_all(obstacle)
+
+
+def _describe_modules(modules: Mapping[str, PlannedModule], plan: ModulePlan, gpu: _GpuRun | None) -> dict[str, str]:
+    """Return `SaveReport.modules`."""
+    if gpu is None:
+        return dict.fromkeys(modules, "on a GPU, the module itself runs in shared batches")
+    notes = {name: f"runs as it is, because {obstacle}" for name, obstacle in plan.obstacles.items()}
+    place = "in a cell, in shared batches" if gpu.has_cells else "in each worker, as a CUDA graph where it allows one"
+    return notes | dict.fromkeys(modules, f"the module itself runs {place}")
+
+
+def _compare_on_gpu(expected: Sequence[Result], traced: Sequence[Result], gpu: _GpuRun, warnings: list[str]) -> float:
+    """Return the largest difference between the reference and its copy, which computes on the same GPU."""
+    tolerance = tolerances.Tolerance(gpu.tolerance, is_measured=True)
+    if gpu.tolerance >= tolerances.INCOMPARABLE:
+        warnings.append("rounding on the GPU changes whole results, so only the outputs of the modules are compared")
+    differing, largest = compare_results(expected, traced, tolerance)
+    if differing > tolerance.count_allowed_outliers(len(expected)):
+        raise SaveError(
+            f"the stored copy gives other results for {differing} of {len(expected)} records than its rounding of "
+            f"{gpu.tolerance:.2g} explains; the code may rely on earlier records, or on a file that is not stored"
+        )
+    return largest
 
 
 def _describe_varying(definition: Definition) -> Iterator[str]:
@@ -190,15 +310,21 @@ def _describe_varying(definition: Definition) -> Iterator[str]:
 
 
 def _plan_members(
-    base: Definition, program: ProgramCopy, traces: Sequence[ProgramTrace], obstacles: Mapping[str, str]
+    base: Definition,
+    program: ProgramCopy,
+    traces: Sequence[ProgramTrace],
+    obstacles: Mapping[str, str],
+    *,
+    has_modules: bool,
 ) -> list[PlannedMember]:
+    """Return the members that compute rows. With `has_modules`, a function that has models needs none."""
     if not program.models:
-        return [plan_placeholder(_name_placeholder(base), len(traces))]
+        return []
     models = {name: model for name, model in program.originals.items() if name not in program.unsuitable}
     members = plan_members(models, [trace.calls for trace in traces])
     unplanned = program.models.keys() - {member.pattern.call.model for member in members}
     _reject_wrappers(base, {name: obstacles.get(name, "its calls fit no member") for name in unplanned})
-    if not members:
+    if not members and not has_modules:
         causes = [f"'{name}': {obstacle}" for name, obstacle in obstacles.items()]
         raise SaveError("; ".join(["no call of a model can be planned", *causes[:1]]))
     return members
@@ -230,7 +356,7 @@ def _describe_calls(
     descriptions = {}
     pairs = list(zip(plain.definition.predict.calls, plain.definition.models, strict=True))
     for name in plain.program.models:
-        methods = {model.member: call.method for call, model in pairs if call.model == name}
+        methods = {model.member: call.method for call, model in pairs if call.model == name and not model.module_digest}
         parts = list(map(_describe_method, methods.values()))
         if name in obstacles or not original_calls.keys().isdisjoint(methods):
             cause = obstacles.get(name, "they do not fit a member")

@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from ensemble_runtime.config import Precision
 from ensemble_runtime.config.transforms.functions import GpuNeeds
+from ensemble_runtime.models.modules.conventions import read_tf32_flags
 from ensemble_runtime.programs.functions.layout import GpuLayout
+from ensemblectl.saving.observing.module_observer import ModuleObserver
 from ensemblectl.saving.observing.observation import Observation
+from ensemblectl.saving.observing.predict.modules import ModulePlan
 from ensemblectl.saving.observing.results import compute_results, name_program
 from ensemblectl.saving.progress import Progress
-from ensemblectl.saving.reading.definition import Definition, LiveModel
-from ensemblectl.saving.reading.gpu_state import list_other_gpu_libraries, read_tf32_flags
+from ensemblectl.saving.reading.definition import Definition
+from ensemblectl.saving.reading.gpu_state import list_other_gpu_libraries
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.running.plain import PlainEnsemble
 from ensemblectl.util.messages import format_names
@@ -36,6 +38,9 @@ _MEMORY_HEADROOM = 1.25
 """torch's allocator fragments its memory."""
 _MEMORY_STEP_MIB = 64
 """The memory is rounded up to this, and gets one more step for the workspaces of cuBLAS."""
+_GRAPH_HEADROOM = 2
+_GRAPH_MIB = 128
+"""For the graphs of a module's other shapes."""
 
 
 def may_use_gpu() -> bool:
@@ -50,7 +55,13 @@ def count_reserved_rows(rows: int) -> int:
 
 
 def find_gpu_use(
-    definition: Definition, sample: Sample, progress: Progress, *, runs_once: bool, is_project: bool
+    definition: Definition,
+    sample: Sample,
+    progress: Progress,
+    modules: ModuleObserver,
+    *,
+    runs_once: bool,
+    is_project: bool,
 ) -> GpuUse | None:
     """Return what some records compute on GPUs, or None. With `runs_once`, other records are timed than observed."""
     if not may_use_gpu():
@@ -64,7 +75,8 @@ def find_gpu_use(
     observed, timed = (records[::2], records[1::2]) if runs_once else (records, records[:_TIMED_RECORDS])
     models = {model.name: model.original for model in definition.models}
     function = None if is_project else definition.combine
-    use = observe_gpu_use(function, models, observed, timed)
+    modules.watches_effects = runs_once
+    use = observe_gpu_use(function, models, observed, timed, modules)
     return use if use.devices else None
 
 
@@ -76,35 +88,42 @@ def explain_own_gpu_work(use: GpuUse | None) -> str | None:
         return "its operators cannot be observed"
     if use.has_own_weights:
         return "a model that `members` does not name runs on the GPU"
+    if use.foreign_operator is not None:
+        return f"its own code runs the operator {use.foreign_operator} on the GPU"
     if use.own_values > _MAX_LIGHT_VALUES:
         return f"its own code processes {use.own_values:,} values of a record on the GPU"
     return None
 
 
-def explain_unplanned_gpu_work(use: GpuUse | None, planned: Iterable[str]) -> str | None:
-    """Return why a named model would leave its GPU, or None. All calls of the `planned` models have members."""
-    unplanned = [] if use is None else sorted(use.models.difference(planned))
-    return f"calls of {format_names(unplanned)} run on the GPU, and fit no member" if unplanned else None
-
-
-def keep_precisions(models: Sequence[LiveModel], use: GpuUse | None) -> None:
-    """Record the precision of each model's calls, which autocast around them may have chosen."""
-    for model in models:
-        if use is not None and model.mode is not None and model.name in use.precisions:
-            model.mode.keep_precision(use.precisions[model.name])
+def explain_unplanned_gpu_work(use: GpuUse, plan: ModulePlan) -> str | None:
+    """Return why a named model would leave its GPU, or None."""
+    unplanned = sorted(use.models - plan.modules.keys())
+    if not unplanned:
+        return None
+    cause = plan.obstacles.get(unplanned[0], "the function does not call it as a torch module")
+    return f"'{unplanned[0]}' runs on the GPU, and gets no member: {cause}"
 
 
 def describe_program(definition: Definition, use: GpuUse | None) -> Definition:
-    """Return the definition of a function without members, with the state in which it has used its GPUs."""
+    """Return the definition with the state in which its function has used its GPUs."""
     assert definition.predict is not None
     changes = {}
     if use is not None:
         gpu = GpuLayout(tf32_flags=read_tf32_flags(), uses_other_gpus=use.devices != {0})
         changes = {"gpu": gpu, "widens_halves": bool(use.precisions)}
-    return replace(definition, models=(), predict=definition.predict.model_copy(update=changes))
+    return replace(definition, predict=definition.predict.model_copy(update=changes))
 
 
-def place_on_gpus(observation: Observation, use: GpuUse, reason: str) -> Observation:
+def measure_busy_seconds(definition: Definition, sample: Sample) -> float:
+    """Return the time in which the kernels of the first record run, or 0 if that is unknown."""
+    from ensemblectl.saving.observing.predict import gpu_use  # it imports torch
+
+    assert definition.combine is not None
+    run = partial(compute_results, PlainEnsemble(definition), definition.combine, sample.take([0]))
+    return gpu_use.measure_busy_seconds(run)
+
+
+def place_on_gpus(observation: Observation, use: GpuUse, reason: str, busy_seconds: float) -> Observation:
     """Return the observation of a function without members, whose workers run on GPUs."""
     (placeholder,) = observation.plain.definition.models
     assert placeholder.mode is not None
@@ -113,12 +132,25 @@ def place_on_gpus(observation: Observation, use: GpuUse, reason: str) -> Observa
         placeholder.mode.keep_precision(min(use.precisions.values(), key=lambda each: each is Precision.FP16))
 
     steps = math.ceil(_MEMORY_HEADROOM * use.memory_bytes / 2**20 / _MEMORY_STEP_MIB) + 1
-    needs = GpuNeeds(memory_mib=steps * _MEMORY_STEP_MIB, record_ms=float(f"{1000 * use.record_seconds:.2g}"))
+    needs = GpuNeeds(
+        memory_mib=steps * _MEMORY_STEP_MIB + (_count_graph_mib(use) if observation.modules else 0),
+        record_ms=_round_milliseconds(use.record_seconds),
+        busy_ms=_round_milliseconds(min(busy_seconds, use.record_seconds)) or None,
+    )
     placement = (
         f"the workers run on GPUs with all models, in your own precision, because {reason}; each gets "
         f"{needs.memory_mib:,} MiB beside its CUDA context"
     )
     return replace(observation, gpu=needs, placement=placement, warnings=[*observation.warnings, *_warn_of_libraries()])
+
+
+def _count_graph_mib(use: GpuUse) -> int:
+    """The graphs of modules that run side by side keep their activations, which an eager record frees in turn."""
+    return math.ceil((len(use.models) + 1) * _GRAPH_HEADROOM * use.peak_bytes / 2**20) + len(use.models) * _GRAPH_MIB
+
+
+def _round_milliseconds(seconds: float) -> float:
+    return float(f"{1000 * seconds:.2g}")
 
 
 def place_on_cpus(observation: Observation, use: GpuUse | None, *, allows_gpus: bool) -> Observation:
@@ -130,14 +162,13 @@ def place_on_cpus(observation: Observation, use: GpuUse | None, *, allows_gpus: 
         warnings.append(f"{name_program()} uses a GPU, but runs on CPUs, because `devices.kinds` allows no GPU")
         return replace(observation, warnings=warnings)
 
-    moved = "any call that does not fit its member"
     if use.own_operators:
         operators = format_names(name for name, _ in use.own_operators.most_common())
-        moved = f"its own operators ({operators}; {use.own_values:,} values a record), and {moved},"
-    warnings.append(
-        f"{name_program()}: {moved} move from the GPU to the CPU; to keep all on the GPU, without batches across "
-        f"records, pass {'no `members`' if observation.plain.definition.project is None else '--member none'}"
-    )
+        warnings.append(
+            f"{name_program()}: its own operators ({operators}; {use.own_values:,} values a record) move from the GPU "
+            f"to the CPU; to keep all on the GPU, without batches across records, pass "
+            f"{'no `members`' if observation.plain.definition.project is None else '--member none'}"
+        )
     names = format_names(sorted(use.models))
     placement = f"the workers run on CPUs, and the calls of {names} go to cells, which batch them on GPUs"
     return replace(observation, placement=placement, warnings=warnings)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import threading
 import time
+import warnings
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -22,14 +23,23 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ensemble_runtime.config import Precision
-from ensemble_runtime.programs.functions.predict.methods import ROUTED_METHODS, Method, route_method
+from ensemble_runtime.models.devices.torch_placement import unwrap_module
+from ensemble_runtime.programs.functions.predict.methods import (
+    CALL,
+    ROUTED_METHODS,
+    Method,
+    route_method,
+    route_methods,
+)
 from ensemble_runtime.programs.functions.predict.reachable import Reachable
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.observing.module_observer import ModuleObserver
 from ensemblectl.saving.observing.tracing import SampleBudget
 from ensemblectl.saving.reading.cpu_calls import PRECISIONS, skip_compilation
 
 _PRODUCTS = re.compile(r"mm$|conv(olution|\dd|_)|linear|matmul|einsum|attention|lstm|gru|rnn|transformer")
 """The operators whose dtype is the precision of a network."""
+_MAX_OBSERVED_RECORDS = 8
 _TRANSFERS = {"_local_scalar_dense", "_to_copy", "copy_", "item", "lift_fresh", "to"}
 
 
@@ -51,7 +61,13 @@ class GpuUse:
     devices: set[int] = field(default_factory=set)
     memory_bytes: int = 0
     """The weights, and the peak of a record."""
+    peak_bytes: int = 0
+    """That peak alone."""
     record_seconds: float = 0.0
+    own_seconds: float = 0.0
+    """The part of that time outside the calls of the torch modules."""
+    foreign_operator: str | None = None
+    """An operator of another library, which may compute something else on a CPU."""
 
 
 def observe_gpu_use(
@@ -59,10 +75,11 @@ def observe_gpu_use(
     models: Mapping[str, Any],
     records: Sequence[Callable[[], object]],
     timed: Sequence[Callable[[], object]],
+    modules: ModuleObserver,
 ) -> GpuUse:
     """Return what a function does on GPUs. Each of `records` and of `timed` calls it once.
 
-    `function` is None for a project, which has this process to itself.
+    `function` is None for a project, which has this process to itself. `modules` sees the timed calls.
     """
     observer = _Observer()
     budget = SampleBudget()
@@ -75,7 +92,7 @@ def observe_gpu_use(
                 if undo is not None:
                     undoing.callback(undo)
         peak_bytes = 0
-        for count, run in enumerate(records, start=1):
+        for count, run in enumerate(records[:_MAX_OBSERVED_RECORDS], start=1):
             peak_bytes = max(peak_bytes, _measure_peak_bytes(partial(observer.run_record, run)))
             if budget.is_spent(count, 0):
                 break
@@ -86,9 +103,10 @@ def observe_gpu_use(
     else:
         resident = [*observer.tensors.keys(), *filter(_is_on_gpu, Reachable(function).tensors)]
         resident_bytes = _sum_storage_bytes(resident)
+    observer.use.peak_bytes = peak_bytes
     observer.use.memory_bytes = peak_bytes + resident_bytes
     if observer.use.devices:
-        observer.use.record_seconds = _time_records(timed)
+        _time_records(observer.use, models, timed, modules)
     return observer.use
 
 
@@ -142,6 +160,9 @@ class _Observer:
         operands = list(filter(_is_on_gpu, tree_leaves(arguments)))
         self._record_tensors([*operands, *filter(_is_on_gpu, tree_leaves(result))])
         name = operator.overloadpacket.__name__
+        has_gpu_result = any(map(_is_on_gpu, tree_leaves(result)))
+        if has_gpu_result and self._model is None and operator.namespace != "aten" and not operands:
+            self.use.foreign_operator = name
         if not operands or name in _TRANSFERS or operator.is_view:
             return
         is_product = _PRODUCTS.search(name) is not None
@@ -196,12 +217,34 @@ def _sum_storage_bytes(tensors: Iterable[Any]) -> int:
     return sum({storage.data_ptr(): storage.nbytes() for storage in storages}.values())
 
 
-def _time_records(records: Sequence[Callable[[], object]]) -> float:
-    """Return the mean seconds of a record. Its result is on the host, so its kernels have ended."""
-    started = time.perf_counter()
+def _time_records(
+    use: GpuUse, models: Mapping[str, Any], records: Sequence[Callable[[], object]], observer: ModuleObserver
+) -> None:
+    """Set the mean seconds of a record. Its result is on the host, so its kernels have ended."""
     budget = SampleBudget()
-    for count, run in enumerate(records, start=1):
-        run()
-        if budget.is_spent(count, 0):
-            break
-    return (time.perf_counter() - started) / count
+    with ExitStack() as undoing:
+        undoing.enter_context(skip_compilation())
+        for model in models.values():
+            if isinstance(model, torch.nn.Module):
+                module = unwrap_module(model)
+                handlers = {
+                    method: partial(observer.call_module, model, module, method) for method in (CALL, "forward")
+                }
+                undoing.enter_context(route_methods(module, handlers))
+        earlier_seconds = observer.seconds, observer.own_method_seconds
+        started = time.perf_counter()
+        for count, run in enumerate(records, start=1):
+            run()
+            observer.records += 1
+            if budget.is_spent(count, 0):
+                break
+    use.own_seconds = (time.perf_counter() - started - observer.seconds + earlier_seconds[0]) / count
+    use.record_seconds = use.own_seconds + (observer.own_method_seconds - earlier_seconds[1]) / count
+
+
+def measure_busy_seconds(run: Callable[[], object]) -> float:
+    """Return the time in which the kernels of a record run, or 0 if the driver does not report it."""
+    with warnings.catch_warnings(action="ignore"):
+        with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CUDA]) as profiler:
+            run()
+        return float(sum(event.self_device_time_total for event in profiler.key_averages())) / 1e6

@@ -19,6 +19,7 @@ from ensemble_runtime.programs.functions.predict.methods import CALL
 from ensemble_runtime.programs.functions.predict.whole import stand_for_workers
 from ensemble_runtime.programs.functions.structures import find_form, flatten_arguments
 from ensemblectl.saving.errors import SaveError
+from ensemblectl.saving.observing.predict.modules import PlannedModule, assign_member
 from ensemblectl.saving.observing.tracing import TracedCall
 from ensemblectl.saving.reading.definition import Definition, Kind, LiveModel, make_unique, read_models, to_object_name
 from ensemblectl.saving.running.equality import is_same_output, is_same_value
@@ -29,6 +30,8 @@ _MIN_SHARE = 0.25
 _COMPARED_CALLS = 3
 _FAST_SECONDS = 1.0
 """See `PlannedCall.is_fast`."""
+_NO_CALLS = "no calls"
+"""The form of a placeholder's arguments, which no call has."""
 _FORWARD_METHODS = (CALL, "forward")
 # fmt: off
 _COMMON_OPTIONS = {
@@ -96,6 +99,25 @@ def plan_placeholder(name: str, records: int) -> PlannedMember:
     row = Flat(*flatten_arguments(np.zeros((1, 1), np.float32)))
     pattern = CallPattern(PlannedCall(model=name, method=CALL))
     return PlannedMember(pattern, model, [[(row, row)]] * records)
+
+
+def add_module_members(
+    members: Sequence[PlannedMember], modules: Mapping[str, PlannedModule], records: int
+) -> tuple[list[PlannedMember], dict[str, PlannedModule]]:
+    """Return the members with a placeholder for each module that has none, and the modules with their members."""
+    members = list(members)
+    assigned = {}
+    for name, module in modules.items():
+        own = [member for member in members if member.pattern.call.model == name]
+        if not own and len(members) < MAX_MEMBERS:
+            placeholder = plan_placeholder(name, records)
+            model = replace(placeholder.model, module_digest=module.digest)
+            pattern = replace(placeholder.pattern, form=_NO_CALLS)
+            members.append(_add_member(members, pattern, model, placeholder.exchanges))
+            assigned[name] = assign_member(module, members[-1].model.member, is_exported=False)
+        elif len(own) == 1 and own[0].pattern.call.method in _FORWARD_METHODS:
+            assigned[name] = assign_member(module, own[0].model.member, is_exported=True)
+    return members, assigned
 
 
 def _list_patterns(model: LiveModel, calls: Sequence[TracedCall]) -> Iterator[CallPattern]:

@@ -21,6 +21,7 @@ from ensemble_runtime.programs.functions.predict.arguments import needs_gradient
 from ensemble_runtime.programs.functions.predict.methods import CALL, ROUTED_METHODS, Method, route_method
 from ensemble_runtime.programs.functions.predict.state import ModelState
 from ensemble_runtime.programs.functions.structures import flatten_arguments, flatten_output, to_array
+from ensemblectl.saving.observing.module_observer import ModuleObserver
 from ensemblectl.saving.observing.results import compute_results
 from ensemblectl.saving.observing.tracing import CallTracer, TracedCall
 from ensemblectl.saving.packing.captures import Captures
@@ -34,6 +35,9 @@ from ensemblectl.saving.running.plain import Flat, PlainEnsemble, copy_leaf
 class ProgramCopy:
     """`predict` and its models, from their pickle. They share no object with the user's."""
 
+    observer: ModuleObserver | None = None
+    """It sees the traced calls of torch modules."""
+
     def __init__(
         self,
         function: Callable[[Any], Any],
@@ -41,14 +45,15 @@ class ProgramCopy:
         *,
         widens_halves: bool,
         captures: Captures | None = None,
+        keeps_gpu: bool = False,
     ) -> None:
-        """Raise `SaveError` if the function cannot be pickled."""
+        """Raise `SaveError` if the function cannot be pickled. Without `keeps_gpu`, the copy runs on the CPU."""
         self.originals = {model.name: model for model in models}
         self.widens_halves = widens_halves or any(model.widens_halves for model in models)
         pickled = pickle_objects(
             "function 'predict'", {"predict": function}, (), captures=captures, members=models, keeps_models=True
         )
-        placement = Placement(widens_halves=self.widens_halves)
+        placement = Placement("cuda") if keeps_gpu else Placement(widens_halves=self.widens_halves)
         self._placement = placement if pickled.header.had_gpu or placement != ON_CPU else None
         self._objects = load_pickle(io.BytesIO(pickled.content), placement)
         self.models: Mapping[str, Any] = self._objects[MODELS_KEY]
@@ -76,6 +81,18 @@ class ProgramCopy:
         """Return whether a model is one."""
         torch = sys.modules.get("torch")
         return torch is not None and isinstance(self.models[name], torch.nn.Module)
+
+    def observe_module(self, name: str, method: str, own: Method) -> Method:
+        """Return a method of a model that also passes its calls to the `observer`."""
+        if self.observer is None or method not in (CALL, "forward") or not self.is_torch_module(name):
+            return own
+        from ensemble_runtime.models.devices.torch_placement import unwrap_module  # it imports torch
+
+        copy = self.models[name]
+        model = self.originals[name].original if name in self.originals else copy
+        module = unwrap_module(copy)
+        call_module = partial(self.observer.call_module, model, module, method if module is copy else CALL, own)
+        return lambda *args, **kwargs: call_module(args, kwargs)
 
     def list_methods(self, name: str) -> Sequence[str]:
         """Return the methods of a model whose calls may be planned."""
@@ -159,6 +176,7 @@ class TracedFunction:
         is_unchanged = self._check_state(name)
 
         self._thread.is_in_call = True
+        own = self._program.observe_module(name, method, own)
         try:
             with self._record_writes(name) as written:
                 output, seconds = self._tracer.call_model(name, partial(own, *args, **kwargs))
@@ -212,4 +230,6 @@ def _copy_output(output: Any) -> Flat:
 
 def run_function(plain: PlainEnsemble, program: ProgramCopy, sample: Sample, tracer: CallTracer) -> list[Result]:
     """With its first two arguments, this is the `Program` of a `predict` or an app."""
+    if program.observer is not None:
+        program.observer.records += 1
     return compute_results(plain, TracedFunction(program, tracer).call, sample)

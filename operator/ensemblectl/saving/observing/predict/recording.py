@@ -84,6 +84,7 @@ def begin_recording(workspace: Workspace, definition: Definition, count: int) ->
         definition,
         sample.take(observed),
         workspace.progress,
+        workspace.observer,
         runs_once=ledger.has_side_effects,
         is_project=definition.project is not None,
     )

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from ensemble_runtime.checks.requests import RowBatch, StoredRequest
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
@@ -32,9 +31,6 @@ from ensemblectl.saving.reading.sample import encode_sample
 from ensemblectl.saving.running.equality import is_same_output
 from ensemblectl.saving.running.plain import EnsembleRun, Flat
 from ensemblectl.saving.tensors.signature import SavedSignature
-
-if TYPE_CHECKING:
-    pass
 
 
 def record_cases(
@@ -68,7 +64,12 @@ class _CaseRecorder(Members):
         self._signature = signature
         specs = list(map(ItemSpec.from_tensor, signature.inputs))
         routes = list_routes(signature.layout, RowCodec(signature.layout, specs, signature.layout.output_classes))
-        self._router = Router(plain.program.models, routes, plain.program.states)
+        assert signature.layout.predict is not None
+        unexported = {name for name, module in signature.layout.predict.modules.items() if not module.is_exported}
+        routes = [route for route in routes if route.call.model in plain.program.models.keys() - unexported]
+        has_all_routes = len(routes) == len(signature.layout.members)
+        self._has_routes = bool(routes)
+        self._router = Router(plain.program.models, routes, plain.program.states, has_all_routes=has_all_routes)
         self._batches: list[RowBatch] = []
         self._latest_member = ""
         self._is_computing = False
@@ -92,7 +93,7 @@ class _CaseRecorder(Members):
         return self._build_request(run), served
 
     def _build_request(self, run: EnsembleRun) -> StoredRequest:
-        if not self._plain.program.models:  # a replica checks only the requests that have rows
+        if not self._has_routes:  # a replica checks only the requests that have rows
             self._batches.append(self._example)
         inputs = encode_sample(self._signature.layout.record, run.sample)
         return StoredRequest(inputs, stack_results(run.results, self._signature.results or ()), self._batches)

@@ -11,7 +11,7 @@ import torch
 
 from ensemble_runtime.config import Precision
 from ensemble_runtime.models.backends.python import LoadContext
-from ensemble_runtime.models.devices.torch_placement import list_tensors
+from ensemble_runtime.models.devices.torch_placement import move_module
 from ensemble_runtime.programs.functions.pickled.member import SavedCallable
 from ensemble_runtime.programs.functions.structures import flatten_arguments, rebuild
 
@@ -32,7 +32,7 @@ class SavedTorchCallable(SavedCallable):
             return
         call = self._layout.call
         if call.is_torch:
-            _move_module(self._model, context.device)
+            move_module(self._model, context.device)
         if call.method is None:
             self._model = partial(self._call_on_gpu, self._model, context)
         else:
@@ -51,10 +51,3 @@ class SavedTorchCallable(SavedCallable):
         dtype = None if self.has_autocast else _AUTOCAST_DTYPES.get(context.precision)
         with torch.autocast("cuda", dtype, enabled=dtype is not None):
             return function(*args, **kwargs)
-
-
-def _move_module(module: Any, device: str) -> None:
-    module.to(device)
-    for tensor in list_tensors(module):
-        if tensor.is_cpu and not tensor.is_quantized:
-            tensor.data = tensor.data.to(device)

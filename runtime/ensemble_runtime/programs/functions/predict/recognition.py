@@ -55,6 +55,8 @@ class Recognizer:
         self._router = router
         self._names: dict[type, dict[str, str]] = {}
         """By class and fingerprint."""
+        self._cast_dtypes: dict[type, set[str]] = {}
+        """By class, the dtypes in which a model's digest is known too."""
         self._inspected: dict[int, weakref.ref[Any]] = {}
         self._attached: dict[str, ExitStack] = {}
         self._lock = threading.RLock()
@@ -67,6 +69,8 @@ class Recognizer:
                 continue
             del self._pending[name]
             self._names.setdefault(owner, {})[identity.fingerprint] = name
+            self._names[owner] |= dict.fromkeys(dict(identity.casts).values(), name)
+            self._cast_dtypes.setdefault(owner, set()).update(dict(identity.casts))
             for method in self._methods[name]:
                 watch_method(owner, method, partial(self._find_handler, method))
 
@@ -100,7 +104,11 @@ class Recognizer:
         self._inspected[key] = weakref.ref(model, lambda _: self._inspected.pop(key, None))
 
     def _identify(self, model: Any) -> str | None:
-        return self._names[type(model)].get(compute_fingerprint(model, self._root) or "")
+        for dtype in (None, *sorted(self._cast_dtypes[type(model)], reverse=True)):
+            name = self._names[type(model)].get(compute_fingerprint(model, self._root, dtype) or "")
+            if name is not None:
+                return name
+        return None
 
     def _try_attach(self, model: Any) -> bool:
         name = self._identify(model)

@@ -14,6 +14,7 @@ from typing import Any
 from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.programs.functions.predict.methods import Handler, Method, route_methods
+from ensemble_runtime.programs.functions.predict.modules import ProgramModules
 from ensemble_runtime.programs.functions.predict.routes import Route
 from ensemble_runtime.programs.functions.predict.state import ModelState
 from ensemble_runtime.programs.functions.structures import flatten_output, to_array
@@ -58,12 +59,26 @@ class RecordCalls:
 class Router:
     """Receives the calls of a function's models. Outside of `activate`, each runs on the own method."""
 
-    def __init__(self, models: Mapping[str, Any], routes: Sequence[Route], states: Mapping[str, ModelState]) -> None:
-        """`models` and their `states` are by the user's names. A route without a model is never called."""
+    def __init__(
+        self,
+        models: Mapping[str, Any],
+        routes: Sequence[Route],
+        states: Mapping[str, ModelState],
+        modules: ProgramModules | None = None,
+        *,
+        has_all_routes: bool = True,
+    ) -> None:
+        """`models` and their `states` are by the user's names. A route without a model is never called.
+
+        The calls of `modules` need no record, and go there instead of to a route. Without `has_all_routes`, some
+        members take no rows.
+        """
+        self._modules = modules
         self._models = models
         self._routes = routes
         self._states = states
-        self._member_count = len(routes)
+        self._member_count = len(routes) if has_all_routes else 0
+        """A call of this many members leaves them unnamed."""
         self._record: RecordCalls | None = None
         self._lock = threading.RLock()
         """The function may call its models from several threads, but the members take one call at a time."""
@@ -78,7 +93,10 @@ class Router:
 
     def attach(self, name: str, model: Any, state: ModelState | None = None) -> ExitStack:
         """Like `install`, for one object that is a model as it is now, or as it was for `state`."""
-        return route_methods(model, self.create_handlers(name, state or ModelState(model)))
+        state = state or ModelState(model)
+        if self._modules is not None and name in self._modules.layouts:
+            return self._modules.attach(name, model, state)
+        return route_methods(model, self.create_handlers(name, state))
 
     def create_handlers(self, name: str, state: ModelState) -> dict[str, Handler]:
         """Return the handler of each method of a model that has a member."""

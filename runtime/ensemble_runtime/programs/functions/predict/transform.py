@@ -11,12 +11,14 @@ import zipfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import deepcopy
+from dataclasses import replace
 from itertools import chain
 from typing import Any, cast
 
 import numpy as np
 
 from ensemble_runtime.checks.batching import Batch, BatchGuard
+from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import Transformable
 from ensemble_runtime.data.tables.file_values import capture_files
@@ -27,12 +29,13 @@ from ensemble_runtime.models.devices.placement import Placement, apply_placement
 from ensemble_runtime.programs.functions.inputs.record_arguments import Items, RecordArguments, join_tensors
 from ensemble_runtime.programs.functions.inputs.sent_frames import group_records
 from ensemble_runtime.programs.functions.inputs.sent_records import SentRecord
-from ensemble_runtime.programs.functions.layout import MODELS_KEY, PredictLayout, Record
+from ensemble_runtime.programs.functions.layout import MODELS_KEY, ModuleLayout, PredictLayout, Record
 from ensemble_runtime.programs.functions.pickled.archive import PLACEMENT_KEY, read_archive
 from ensemble_runtime.programs.functions.pickled.signatures import has_params, unwrap_function
+from ensemble_runtime.programs.functions.predict.modules import ProgramModules
 from ensemble_runtime.programs.functions.predict.recognition import Recognizer
 from ensemble_runtime.programs.functions.predict.router import RecordCalls, ReplacedModelError, Router
-from ensemble_runtime.programs.functions.predict.routes import list_routes
+from ensemble_runtime.programs.functions.predict.routes import Route, list_routes
 from ensemble_runtime.programs.functions.predict.state import ModelState
 from ensemble_runtime.programs.functions.predict.whole import stand_for_workers
 from ensemble_runtime.programs.functions.process.surroundings import Surroundings
@@ -72,15 +75,14 @@ class PredictFunction(SavedRecordFunctions):
         self._digests = self.layout.predict.digests
         self.is_vectorized = self._is_batched and not self.layout.predict.runs_alone
         self.shares_calls = self.is_vectorized and not options.side_effects
-        models = self._objects[MODELS_KEY]
-        real_models = {name for name, model in models.items() if model is not stand_for_workers}
-        real_models.update(self.layout.predict.identities or ())
-        routes = [route for route in list_routes(self.layout, self._rows) if route.call.model in real_models]
+        self.modules = ProgramModules(self._select_modules())
+        routes = self._select_routes()
         self.fast_members = frozenset(route.member.member for route in routes if route.call.is_fast)
-        self.calls_members = bool(routes)
-        routed = {route.call.model for route in routes}
-        models = {name: model for name, model in models.items() if name in routed}
-        self._router = Router(models, routes, {name: ModelState(model) for name, model in models.items()})
+        self.calls_members = bool(routes or self.modules.layouts)
+        models = self._select_models({route.call.model for route in routes})
+        states = {name: ModelState(model) for name, model in models.items()}
+        has_all_routes = len(routes) == len(self.layout.members)
+        self._router = Router(models, routes, states, self.modules, has_all_routes=has_all_routes)
         self._router.install()
         self._recognizer = self._load_project()
         self._guard = self._create_guard()
@@ -90,6 +92,41 @@ class PredictFunction(SavedRecordFunctions):
         """For `split`: real rows of each input."""
         self.before_call: Callable[[], bool] | None = None
         """A worker's hook before each call of the function, until it returns False."""
+
+    def _select_modules(self) -> dict[str, ModuleLayout]:
+        """Return the modules that run on a GPU: all if this process has one, and otherwise those with cells there."""
+        assert self.layout.predict is not None
+        modules = self.layout.predict.modules
+        config = self.context.ensemble
+        if self.context.device != "cpu":
+            return modules
+        if not isinstance(config, RuntimeConfig):
+            return {}
+        members = {config.cells[cell].member for cell in config.list_module_cells()}
+        return {name: module for name, module in modules.items() if module.member in members}
+
+    def _select_routes(self) -> list[Route]:
+        """Return the routes of the members that compute rows, without those that only stand for something."""
+        assert self.layout.predict is not None
+        names = {name for name, model in self._objects[MODELS_KEY].items() if model is not stand_for_workers}
+        names.update(self.layout.predict.identities or ())
+        names -= self.modules.layouts.keys()
+        names -= {name for name, module in self.layout.predict.modules.items() if not module.is_exported}
+        routes = [route for route in list_routes(self.layout, self._rows) if route.call.model in names]
+        members = {route.member.member for route in routes}
+        return [replace(route, siblings=tuple(filter(members.__contains__, route.siblings))) for route in routes]
+
+    def _select_models(self, routed: set[str]) -> dict[str, Any]:
+        """Return the pickled models that have a route, or that are modules."""
+        models = {}
+        for name, model in self._objects[MODELS_KEY].items():
+            if name in self.modules.layouts and model is not stand_for_workers:
+                from ensemble_runtime.models.devices.torch_placement import unwrap_module  # it imports torch
+
+                models[name] = unwrap_module(model)
+            elif name in routed:
+                models[name] = model
+        return models
 
     def _create_guard(self) -> BatchGuard:
         json_names = {spec.name for spec in self.context.items.outputs if spec.is_json}
@@ -105,6 +142,11 @@ class PredictFunction(SavedRecordFunctions):
         methods: dict[str, set[str]] = {}
         for call in self.layout.predict.calls:
             methods.setdefault(call.model, set()).add(call.method)
+        identities = dict(identities)
+        for name, module in self.modules.layouts.items():
+            assert module.identity is not None
+            identities[name] = module.identity
+            methods[name] = {module.method}
         with apply_placement(self._objects[PLACEMENT_KEY]):
             root = load_project(self.context.files, self.options.variables, Surroundings.from_options(self.options))
         if has_params(unwrap_function(get_project_function())):

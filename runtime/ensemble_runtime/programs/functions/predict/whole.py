@@ -1,6 +1,7 @@
-"""The only member of a function none of whose calls is planned.
+"""The file of a member that computes no rows.
 
-The function runs in the workers as any other.
+Such a member stands for a torch module without an export, or else for the workers of a function none of whose calls is
+planned. That function runs in the workers as any other.
 """
 
 from __future__ import annotations
@@ -9,5 +10,5 @@ from typing import Any
 
 
 def stand_for_workers(rows: Any) -> Any:
-    """Give the allocation matrix a column, whose cells are the workers. No request reaches it."""
+    """Give the allocation matrix a column, whose cells run something else. No request reaches it."""
     return rows

@@ -21,8 +21,8 @@ _SCALARS = (bool, int, float, str, type(None))
 _DEVICE = re.compile(r"cpu|mps|cuda(:\d+)?")
 _SEARCH_TREE_MODULES = ("sklearn.neighbors._ball_tree", "sklearn.neighbors._kd_tree")
 """The pickle of such a tree has counters that each query changes."""
-_UNSETTLED_ATTRIBUTES = ("training", "_is_full_backward_hook")
-"""`ModelState` checks the mode before each call."""
+_UNSETTLED_ATTRIBUTE = re.compile(r"training|_.*hook.*")
+"""`ModelState` checks the mode before each call. A library may install its hooks in the first one."""
 
 
 class _Hasher(io.RawIOBase):
@@ -57,42 +57,48 @@ class _CanonicalPickler(pickle.Pickler):
         return [str(value).replace(self._root, "")] if names_copy else None
 
 
-def compute_fingerprint(model: Any, root: str) -> str | None:
-    """Return the digest of a model, or None if it has none. `root` is the folder of the private copy."""
+def compute_fingerprint(model: Any, root: str, dtype: str | None = None) -> str | None:
+    """Return the digest of a model, or None if it has none. `root` is the folder of the private copy.
+
+    With `dtype`, it is the digest that a torch module would have after a conversion of its floats.
+    """
     file = _Hasher()
     try:
-        for part in _list_parts(model):
+        for part in _list_parts(model, dtype):
             _CanonicalPickler(file, root).dump(part)
     except Exception:  # an object's own methods may raise anything
         return None
     return file.hasher.hexdigest()
 
 
-def _list_parts(model: Any) -> Iterator[Any]:
+def _list_parts(model: Any, dtype: str | None) -> Iterator[Any]:
     libraries = {base.__module__.partition(".")[0] for base in type(model).__mro__}
     if libraries & {"keras", "tf_keras"}:
         yield [type(layer).__name__ for layer in model._flatten_layers()]
         yield from map(np.ascontiguousarray, model.get_weights())
     elif "torch" in libraries:
-        yield from _list_module_parts(model)
+        yield from _list_module_parts(model, dtype)
     else:
         yield model
 
 
-def _list_module_parts(model: Any) -> Iterator[Any]:
+def _list_module_parts(model: Any, dtype: str | None) -> Iterator[Any]:
     for name, module in model.named_modules():
         settings = {key: value for key, value in vars(module).items() if _is_setting(key, value)}
         yield name, type(module).__name__, sorted(settings.items())
     torch = sys.modules["torch"]
     with torch._C.DisableTorchFunction():
         for name, tensor in (*model.named_parameters(), *model.named_buffers()):
-            content = tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
+            values = tensor.detach()
+            if dtype is not None and values.is_floating_point():
+                values = values.to(getattr(torch, dtype))
+            content = values.cpu().contiguous().reshape(-1).view(torch.uint8)
             # Unlike `numpy`, DLPack does not forbid resizing the tensor later.
-            yield name, str(tensor.dtype), tuple(tensor.shape), hashlib.sha256(np.from_dlpack(content).data).digest()
+            yield name, str(values.dtype), tuple(tensor.shape), hashlib.sha256(np.from_dlpack(content).data).digest()
 
 
 def _is_setting(name: str, value: Any) -> bool:
-    if name in _UNSETTLED_ATTRIBUTES or (isinstance(value, str) and _DEVICE.fullmatch(value)):
+    if _UNSETTLED_ATTRIBUTE.fullmatch(name) or (isinstance(value, str) and _DEVICE.fullmatch(value)):
         return False
     values = value if type(value) in (tuple, list) else [value]
     return all(type(each) in _SCALARS for each in values)

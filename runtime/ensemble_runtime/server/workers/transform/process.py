@@ -46,6 +46,7 @@ from ensemble_runtime.server.workers.transform.program import (
     can_share_members,
     load_transforms,
     prepare_process,
+    route_modules,
     start_app,
 )
 from ensemble_runtime.server.workers.transform.record_runner import RecordRunner
@@ -80,7 +81,7 @@ def _load_checked_program(version: LiveVersion, arena: Arena, worker: int) -> Lo
     """Load a version in this worker, and run its stored check if that is this worker's task."""
 
     def load() -> LoadedProgram:
-        program = load_transforms(version, prepare_process(arena, worker), arena.tuning)
+        program = route_modules(load_transforms(version, prepare_process(arena, worker), arena.tuning), arena)
         options = find_functions_options(version.config)
         if options is not None and options.varying_results:  # after `seed(0)`, all workers would draw the same IDs
             random.seed()
@@ -116,7 +117,7 @@ def load_shared_program(arena: Arena, doorbells: Doorbells, worker_set: int) -> 
     threads = prepare_process(arena, first_worker)
     watch = ForkWatch()
     with _publishing_errors(arena, first_worker):
-        program = load_transforms(version, threads, arena.tuning)
+        program = route_modules(load_transforms(version, threads, arena.tuning), arena)
         obstacle = watch.find_obstacle()
         shares_members = can_share_members(program)
         if obstacle is None and shares_members:
@@ -176,6 +177,8 @@ def _serve_program(program: LoadedProgram, arena: Arena, doorbells: Doorbells, w
         _prepare_for_children()
     with _publishing_errors(arena, worker):
         start_app(program)
+        if program.module_calls is not None:
+            program.module_calls.warm_up()
     if _is_checking_worker(arena, worker):
         warn_about_cpu(config)
         _publish_verification(program, arena)
@@ -243,6 +246,8 @@ def _create_runner(program: LoadedProgram, arena: Arena, session: WorkerSession)
         (transform,) = chain.transforms
         assert isinstance(transform, SavedRecordFunctions)
         program.direct_calls.count_call = session.count_call
+        if program.module_calls is not None:
+            program.module_calls.count_call = session.count_call
         return _create_record_runner(transform, program, table, session).serve
 
     sys.setswitchinterval(_GIL_SWITCH_SECONDS)

@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 import uvloop
 
@@ -40,6 +41,9 @@ from ensemble_runtime.server.workers.prediction_process import create_instance
 from ensemble_runtime.server.workers.transform.gpu import bind_worker
 from ensemble_runtime.util.logs import release_root_logger
 
+if TYPE_CHECKING:
+    from ensemble_runtime.programs.calls.module_calls import ModuleCalls
+
 
 @dataclass(frozen=True)
 class LoadedProgram:
@@ -54,6 +58,8 @@ class LoadedProgram:
     is_verified: bool = False
     """Whether the stored check has compared any record."""
     direct_calls: DirectCalls = field(default_factory=DirectCalls)
+    module_calls: ModuleCalls | None = None
+    """Set if some of the program's torch modules run on a GPU."""
     is_provisional: bool = False
     """Whether it is the start of a server that does its slow work later."""
 
@@ -94,6 +100,24 @@ def load_transforms(version: LiveVersion, threads: int, tuning: Tuning) -> Loade
         chain = load()
     lifetime.find_files()
     return LoadedProgram(version, chain, lifetime, is_provisional=is_provisional)
+
+
+def route_modules(program: LoadedProgram, arena: Arena) -> LoadedProgram:
+    """Send the calls of the program's torch modules to their GPUs, if any has one."""
+    function = find_predict_function(program.chain)
+    if not isinstance(function, PredictFunction) or not function.modules.layouts:
+        return program
+    # These import torch.
+    from ensemble_runtime.programs.calls.local_modules import LocalModules
+    from ensemble_runtime.programs.calls.module_calls import ModuleBackend, ModuleCalls
+    from ensemble_runtime.server.workers.modules.client import ModuleClient
+
+    backend: ModuleBackend = ModuleClient(arena)
+    if program.version.config.has_gpu_workers:
+        backend = LocalModules(function.modules, has_concurrent_requests=function.options.app is not None)
+    calls = ModuleCalls(function.modules, backend)
+    function.modules.handler = calls.call_module
+    return replace(program, module_calls=calls)
 
 
 def add_members(program: LoadedProgram, arena: Arena, doorbells: Doorbells) -> LoadedProgram:
