@@ -330,6 +330,9 @@ bench-papers: | $(BIN)/uv ## Both papers' experiments on every visible GPU, in o
 	$(BIN)/python -m benchmarks.papers.install --uv $(BIN)/uv $(ARGS)
 	build/papers/venv/bin/python -m benchmarks.papers.run $(ARGS)
 
+bench-gpu-projects: $(DEV_READY) ## Four GPU projects after `ensemblectl save`, compared with their own code (needs wrk; rehearses without a GPU)
+	$(BIN)/python -m benchmarks.gpu.gpu_projects $(ARGS)
+
 bench-cuda-provider: $(DEV_READY) ## Engines, captures and memory of real architectures on ONNX Runtime's CUDA provider (needs no GPU)
 	$(BIN)/python -m benchmarks.gpu.cuda_provider $(ARGS)
 

@@ -65,7 +65,7 @@ def install_environment(folder: Path) -> dict[str, str]:
     packages = folder / "site-packages"
     (packages / "support/gpu").mkdir(parents=True)
     shutil.copy(HERE / "site/sitecustomize.py", packages)
-    for name in ("cpu_kernels.py", "provider_values.py"):
+    for name in ("cpu_kernels.py", "provider_values.py", "stub_libraries.py"):
         shutil.copy(HERE / name, packages / "support/gpu")
     return environment(folder) | {"PYTHONPATH": str(packages)}
 
