@@ -37,7 +37,7 @@ _LOCK_FACTORIES = {type(threading.Lock()): "Lock", type(threading.RLock()): "RLo
 
 
 def reduce_by_reference(obj: object) -> Any:
-    """Refer to the environment and to ufuncs by their modules, in which the loading process finds its own."""
+    """Refer to the environment, ufuncs and context variables by their modules, where a loader finds its own."""
     # cloudpickle knows only plain modules, and torch replaces some of its own with objects of other classes.
     if isinstance(obj, ModuleType) and type(obj) is not ModuleType and (name := _find_module_name(obj)) is not None:
         return pkgutil.resolve_name, (name,)
@@ -46,7 +46,19 @@ def reduce_by_reference(obj: object) -> Any:
             return getattr, (os, name)
     if isinstance(obj, np.ufunc) and (module := _find_defining_module(obj)) is not None:
         return getattr, (module, obj.__name__)
+    # Transformers adds hooks that share such a variable with the library's own code.
+    if type(obj).__name__.endswith("ContextVar") and (reference := _find_library_global(obj)) is not None:
+        return pkgutil.resolve_name, (reference,)
     return NotImplemented
+
+
+def _find_library_global(obj: object) -> str | None:
+    for module_name, module in list(sys.modules.items()):
+        if isinstance(module, ModuleType) and not is_user_module(module):
+            name = next((name for name, value in vars(module).items() if value is obj), None)
+            if name is not None:
+                return f"{module_name}:{name}"
+    return None
 
 
 def _find_module_name(module: ModuleType) -> str | None:
