@@ -18,7 +18,11 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.models.devices.captured_models import load_onnx_session, load_script_module
+from ensemble_runtime.models.devices.captured_models import (
+    create_pretrained_model,
+    load_onnx_session,
+    load_script_module,
+)
 from ensemble_runtime.programs.functions.pickled.captured_files import (
     append_to_file,
     connect_database,
@@ -140,6 +144,14 @@ def _find_defining_module(ufunc: np.ufunc) -> ModuleType | None:
             return holders[name]
     compiled = [name for name in holders if not str(vars(holders[name]).get("__file__")).endswith(".py")]
     return holders.get(min(compiled or holders, default=""))
+
+
+def reduce_pretrained_model(obj: Any) -> Any:
+    """Store what the constructor of a model of transformers has told the library about its class."""
+    library = sys.modules.get("transformers.modeling_utils")
+    if library is None or "_CAN_RECORD_REGISTRY" not in vars(library) or not isinstance(obj, library.PreTrainedModel):
+        return NotImplemented
+    return create_pretrained_model, (type(obj), obj._can_record_outputs), obj.__getstate__()
 
 
 def reduce_threading_object(obj: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Loads the models that saved code has captured, and that their libraries cannot pickle.
+"""Loads the models that saved code has captured, and that their libraries cannot pickle whole.
 
 Saved folders refer to these functions by name, so they must stay in this module.
 """
@@ -39,3 +39,11 @@ def load_onnx_session(content: bytes) -> Any:
     if threads.isdecimal():
         options.intra_op_num_threads = int(threads)
     return onnxruntime.InferenceSession(content, options, providers=["CPUExecutionProvider"])
+
+
+def create_pretrained_model(owner: type, recorders: Any) -> Any:
+    """Return an empty model of transformers. Only a constructor registers its class, which hidden states need."""
+    from transformers import modeling_utils
+
+    dict.update(vars(modeling_utils)["_CAN_RECORD_REGISTRY"], {str(owner): recorders})
+    return object.__new__(owner)

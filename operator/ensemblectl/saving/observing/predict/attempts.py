@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from ensemble_runtime.checks import tolerances
@@ -23,9 +23,9 @@ from ensemblectl.saving.observing.observation import Observation, Workspace
 from ensemblectl.saving.observing.observer import observe_program
 from ensemblectl.saving.observing.predict import devices
 from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
+from ensemblectl.saving.observing.predict.gpu_run import GpuRun, compare_on_gpu, describe_modules, find_gpu_tolerance
 from ensemblectl.saving.observing.predict.modules import (
     ModulePlan,
-    PlannedModule,
     explain_missing_cells,
     measure_unshared_bytes,
     plan_modules,
@@ -117,29 +117,19 @@ def _plan_function(
     return devices.place_on_cpus(observation, use, allows_gpus=workspace.allows_gpus)
 
 
-@dataclass(frozen=True)
-class _GpuRun:
-    """How a program that has used a GPU is observed there."""
-
-    tolerance: float
-    plan: ModulePlan
-    has_cells: bool
-    """Whether the modules become members. Otherwise the workers run them, on GPUs of their own."""
-
-
 def _plan_on_gpu(
     workspace: Workspace, definition: Definition, expected: Sequence[Result], recording: Recording, use: GpuUse
 ) -> Observation:
     """Return the plan of a program that keeps its GPU. No torch model is exported, or runs on a CPU."""
     has_side_effects = workspace.ledger.has_side_effects
     plan = plan_modules(definition, workspace.observer)
-    tolerance = _find_gpu_tolerance(workspace, definition, expected, use)
+    tolerance = find_gpu_tolerance(workspace, definition, expected, use)
     reason = _explain_no_models(definition) or devices.explain_own_gpu_work(use)
     reason = reason or devices.explain_unplanned_gpu_work(use, plan)
     reason = reason or explain_missing_cells(definition, workspace.observer, plan, has_side_effects=has_side_effects)
     if reason is None:
         others = [model for model in definition.models if model.kind is not Kind.TORCH]
-        run = _GpuRun(tolerance, plan, has_cells=True)
+        run = GpuRun(tolerance, plan, has_cells=True)
         try:
             observation = _observe(workspace, replace(definition, models=others), expected, recording, run)
         except DependenceError:
@@ -152,22 +142,11 @@ def _plan_on_gpu(
             costs = RecordCosts(use.own_seconds, rows, measure_unshared_bytes(definition, modules))
             return devices.place_on_cpus(replace(observation, costs=costs), use, allows_gpus=True)
 
-    run = _GpuRun(tolerance, plan, has_cells=False)
+    run = GpuRun(tolerance, plan, has_cells=False)
     observation = _observe(workspace, replace(definition, models=()), expected, recording, run)
     observation = replace(observation, costs=RecordCosts(use.record_seconds, 1.0, recording.memory_bytes))
     busy_seconds = 0.0 if has_side_effects else devices.measure_busy_seconds(definition, workspace.sample)
     return devices.place_on_gpus(observation, use, reason, busy_seconds)
-
-
-def _find_gpu_tolerance(workspace: Workspace, definition: Definition, expected: Sequence[Result], use: GpuUse) -> float:
-    """Return the measured tolerance of the results, or else the usual one for the program's precision."""
-    from ensemblectl.saving.observing.predict.noise import measure_tolerance  # it imports torch
-
-    usual = tolerances.HALF.relative if use.precisions else tolerances.TF32.relative
-    if workspace.ledger.has_side_effects:
-        return usual
-    workspace.progress.show("measuring the rounding on the GPU")
-    return measure_tolerance(definition, workspace.sample, expected) or usual
 
 
 def _name_placeholder(definition: Definition) -> str:
@@ -198,7 +177,7 @@ def _provide_reference(workspace: Workspace, definition: Definition) -> Referenc
 
 
 def _observe(
-    workspace: Workspace, base: Definition, expected: Sequence[Result], recording: Recording, gpu: _GpuRun | None = None
+    workspace: Workspace, base: Definition, expected: Sequence[Result], recording: Recording, gpu: GpuRun | None = None
 ) -> Observation:
     """Raise `SaveError` with the reason, if `base` has models and no member can compute any of their calls."""
     assert base.combine is not None and base.predict is not None
@@ -220,7 +199,7 @@ def _observe(
     drift = 0.0
     if workspace.ledger.has_independent_results:
         pair = expected[: len(traces)], [trace.results[0] for trace in traces]
-        drift = _measure_drift(base.models, *pair, warnings) if gpu is None else _compare_on_gpu(*pair, gpu, warnings)
+        drift = _measure_drift(base.models, *pair, warnings) if gpu is None else compare_on_gpu(*pair, gpu, warnings)
     obstacles: dict[str, str] = {}
     for trace in traces:
         obstacles = dict(trace.obstacles) | obstacles
@@ -259,7 +238,7 @@ def _observe(
         originals=base.models,
         calls=_describe_calls(plain, original_calls, obstacles),
         modules=[module.model for module in modules.values()],
-        module_notes=_describe_modules(modules, plan, gpu),
+        module_notes=describe_modules(modules, plan, gpu),
         gpu_tolerance=None if gpu is None else gpu.tolerance,
         costs=recording.measure_costs(traces, len(members)) if plain.is_sealed else None,
     )
@@ -278,29 +257,6 @@ def _plan_cpu_modules(workspace: Workspace, base: Definition) -> ModulePlan:
     has_side_effects = workspace.ledger.has_side_effects
     obstacle = explain_missing_cells(base, workspace.observer, plan, has_side_effects=has_side_effects)
     return plan if obstacle is None else plan.reject_all(obstacle)
-
-
-def _describe_modules(modules: Mapping[str, PlannedModule], plan: ModulePlan, gpu: _GpuRun | None) -> dict[str, str]:
-    """Return `SaveReport.modules`."""
-    if gpu is None:
-        return dict.fromkeys(modules, "on a GPU, the module itself runs in shared batches")
-    notes = {name: f"runs as it is, because {obstacle}" for name, obstacle in plan.obstacles.items()}
-    place = "in a cell, in shared batches" if gpu.has_cells else "in each worker, as a CUDA graph where it allows one"
-    return notes | dict.fromkeys(modules, f"the module itself runs {place}")
-
-
-def _compare_on_gpu(expected: Sequence[Result], traced: Sequence[Result], gpu: _GpuRun, warnings: list[str]) -> float:
-    """Return the largest difference between the reference and its copy, which computes on the same GPU."""
-    tolerance = tolerances.Tolerance(gpu.tolerance, is_measured=True)
-    if gpu.tolerance >= tolerances.INCOMPARABLE:
-        warnings.append("rounding on the GPU changes whole results, so only the outputs of the modules are compared")
-    differing, largest = compare_results(expected, traced, tolerance)
-    if differing > tolerance.count_allowed_outliers(len(expected)):
-        raise SaveError(
-            f"the stored copy gives other results for {differing} of {len(expected)} records than its rounding of "
-            f"{gpu.tolerance:.2g} explains; the code may rely on earlier records, or on a file that is not stored"
-        )
-    return largest
 
 
 def _describe_varying(definition: Definition) -> Iterator[str]:
