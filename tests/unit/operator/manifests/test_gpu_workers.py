@@ -30,10 +30,11 @@ SECOND_GPU = replace(GPU, name="gpu1", uuid="GPU-2")
 WORKER_BYTES = 4 * GIB + CONTEXT_BYTES
 
 
-def read_ensemble(functions="b" * 64, **spec):
+def read_ensemble(functions="b" * 64, busy_ms=None, **spec):
     tensor = {"name": "x", "datatype": "FP32", "shape": [1]}
     model = {"uri": "https://h/m.zip", "format": "Python", "className": "SavedTorchMember", "allowCode": True}
-    options = {"inputs": [tensor], "outputs": [tensor], "predict": True, "gpu": {"memoryMib": 4096, "recordMs": 20}}
+    needs = {"memoryMib": 4096, "recordMs": 20} | ({"busyMs": busy_ms} if busy_ms else {})
+    options = {"inputs": [tensor], "outputs": [tensor], "predict": True, "gpu": needs}
     files = {"functions": {"uri": "https://h/f.zip", "sha256": functions}}
     spec = {
         "members": [{"name": "predict", "model": model | {"sha256": DIGESTS["predict"]}}],
@@ -47,12 +48,12 @@ def read_ensemble(functions="b" * 64, **spec):
     return load_manifest(yaml.safe_dump(document | {"spec": spec}), folder="/").ensemble
 
 
-def plan(ensemble, *devices):
+def plan(ensemble, *devices, cores=16):
     """The function takes a second on a CPU, and its member no time anywhere."""
     facts = TransformFacts("a stored record", 1.0, shared_bytes=GIB // 2)
     profiles = [Profile(*get_transform_key(ensemble.spec)[:3], (Point(1, 1.0, GIB),), transform=facts)]
     profiles += [Profile(DIGESTS["predict"], name, "FP32", (Point(1, 1e-5, 2**20),)) for name in ("A100", "cpu-1")]
-    return make_plan(build_problem(ensemble.spec, DIGESTS, devices, build_table(profiles), local_cores=16))
+    return make_plan(build_problem(ensemble.spec, DIGESTS, devices, build_table(profiles), local_cores=cores))
 
 
 def build_config(ensemble, *devices):
@@ -109,3 +110,12 @@ def test_gpu_in_exclusive_mode_rejects_a_second_worker():
     exclusive = config.devices[0].model_copy(update={"exclusive": True})
     with pytest.raises(DeviceUnavailableError, match="transformWorkers: 1"):
         bind_worker(config.model_copy(update={"devices": (exclusive,)}), 0)
+
+
+@pytest.mark.parametrize(("busy_ms", "cores", "workers"), [(20, 16, 2), (10, 16, 3), (1, 16, 8), (1, 5, 5)])
+def test_workers_fill_the_idle_time_of_their_gpu_as_far_as_the_cores_allow(busy_ms, cores, workers):
+    large = replace(GPU, memory_bytes=80 * GIB)
+    ensemble = read_ensemble(busy_ms=busy_ms)
+    ((_, config),) = build_pod_configs(ensemble, plan(ensemble, large, cores=cores), DIGESTS)
+    assert config.transform_worker_count == workers
+    assert build_config(ensemble, GPU).transform_worker_count <= 16 * GIB // WORKER_BYTES
