@@ -22,7 +22,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: shell
-      image: localhost/ensemble-runtime:0.10.0-onnx
+      image: localhost/ensemble-runtime:0.11.0-onnx
       command: [sleep, "3600"]
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
       volumeMounts:

@@ -2,7 +2,7 @@
 
 import os
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 # From 1.29 on, ONNX Runtime's Linux wheels report models and sessions to their maker, unless this variable is set
 # before they are loaded: whatever loads them imports this package first.

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PREVIOUS_RELEASE = "ce7b9f9c"
-PREVIOUS_VERSION = "0.9.0"
-SUPPORTED_RELEASES = {9: "ce7b9f9c"}
+PREVIOUS_RELEASE = "bc5b4e5c"
+PREVIOUS_VERSION = "0.10.0"
+SUPPORTED_RELEASES = {9: "ce7b9f9c", 10: "bc5b4e5c"}
 """The commits of the releases whose runtimes the operator builds pods for; see `api.runtime_releases`."""
 UNSUPPORTED_RELEASE = "72232c88"
 """The last release, 0.8.0, whose pods only keep serving."""

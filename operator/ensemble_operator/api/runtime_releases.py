@@ -16,7 +16,7 @@ from fnmatch import fnmatchcase
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 
-CURRENT_RELEASE = 10
+CURRENT_RELEASE = 11
 OLDEST_SUPPORTED_RELEASE = 9
 """Pods of an older runtime keep serving, but get no edits."""
 OLDEST_SUPPORTED_VERSION = "0.9.0"
@@ -27,6 +27,9 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.app": 10,
     "transforms.options.discardWrites": 10,
     "transforms.options.externalPaths": 10,
+    "transforms.options.gpu.busyMs": 11,
+    "transforms.options.gpuTolerance": 11,
+    "transforms.options.modules": 11,
     "transforms.options.sideEffects": 10,
     "transforms.options.stateful": 10,
     "transforms.options.timeZone": 10,

@@ -1275,12 +1275,12 @@ spec:
                   - rule: self.type != 'Functions' || !has(dyn(self).options) || size(dyn(self).options) == ['inputs', 'outputs',
                       'batched', 'postprocess', 'predict', 'app', 'namedResults', 'sentRecords', 'exactResults', 'listRecords',
                       'sideEffects', 'stateful', 'variables', 'requiredVariables', 'externalPaths', 'writtenPaths', 'writesFolder',
-                      'discardWrites', 'timeZone', 'gpu', 'varyingResults', 'named_results', 'sent_records', 'exact_results',
-                      'list_records', 'side_effects', 'required_variables', 'external_paths', 'written_paths', 'writes_folder',
-                      'discard_writes', 'time_zone', 'varying_results'].filter(name, dyn(self).options[?name].hasValue()).size()
+                      'discardWrites', 'timeZone', 'gpu', 'modules', 'gpuTolerance', 'varyingResults', 'named_results', 'sent_records',
+                      'exact_results', 'list_records', 'side_effects', 'required_variables', 'external_paths', 'written_paths',
+                      'writes_folder', 'discard_writes', 'time_zone', 'gpu_tolerance', 'varying_results'].filter(name, dyn(self).options[?name].hasValue()).size()
                     message: unknown option; Functions has inputs, outputs, batched, postprocess, predict, app, namedResults,
                       sentRecords, exactResults, listRecords, sideEffects, stateful, variables, requiredVariables, externalPaths,
-                      writtenPaths, writesFolder, discardWrites, timeZone, gpu, varyingResults
+                      writtenPaths, writesFolder, discardWrites, timeZone, gpu, modules, gpuTolerance, varyingResults
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Letterbox' || !has(dyn(self).options) || size(dyn(self).options) == ['fill', 'variableInputs',
@@ -1421,6 +1421,11 @@ spec:
                         - timeZone <string>: The local time zone of the functions, unless TZ is set.
 
                         - gpu <object>: The workers of `predict` run on GPUs, with all its models.
+
+                        - modules <array>: The members that run on a GPU as the program''s own torch modules.
+
+                        - gpuTolerance <number>: If `save` has run the program on a GPU: the difference in its results that
+                        rounding explains.
 
                         - varyingResults <array>: The keys of each part of the result that is never compared, such as a timestamp.
 
