@@ -201,7 +201,8 @@ def describe_method(names: Sequence[str], hardware: str, effort: Effort) -> str:
 
 def measure_gpu_projects(effort: Effort) -> Report:
     """Measure the selected projects."""
-    names = [name for name in PROJECTS if name in os.environ.get("ONLY", "").split(",")] or list(PROJECTS)
+    only = os.environ.get("ONLY", "").split(",")
+    names = [name for name in PROJECTS if name in only] or list(PROJECTS)
     gpus = nvidia.gpus()
     hardware = f"The GPU is an {gpus[0].type}." if gpus else "This is a rehearsal with small networks, without a GPU."
     with tempfile.TemporaryDirectory() as models:

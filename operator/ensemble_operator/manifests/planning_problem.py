@@ -157,14 +157,11 @@ def build_problem(
     """
     require_gpu(spec, devices)
     members = []
-    isolated, loads = _find_isolated_device_types(spec, devices), get_member_loads(spec)
-    modules = list_module_members(spec)
-    gpu_types = {device.type for device in devices if device.kind is DeviceKind.GPU}
+    loads = get_member_loads(spec)
     for i, member in enumerate(spec.members):
         digest, types = digests[member.name], _list_device_types(spec, member, devices)
         whole = _select_profiles(member, digest, types, profiles)
-        own_isolated = isolated - gpu_types if member.name in modules else isolated
-        for device_type in whole.keys() & own_isolated:
+        for device_type in whole.keys() & _find_isolated_device_types(spec, member, devices):
             points = tuple(point.one_by_one() for point in whole[device_type].points)
             whole[device_type] = replace(whole[device_type], points=points)
         split_types = possible_pair_types(_filter_devices(spec, member, devices)) if pairs and member.partition else ()
@@ -194,8 +191,10 @@ def build_problem(
     return replace(problem, queue=build_row_queue(spec, problem.transform))
 
 
-def _find_isolated_device_types(spec: EnsembleSpec, devices: Sequence[Device]) -> set[str]:
-    """Return the device types on which each cell has its own process and one batch in flight."""
+def _find_isolated_device_types(spec: EnsembleSpec, member: MemberSpec, devices: Sequence[Device]) -> set[str]:
+    """Return the device types on which a member's cell has its own process and one batch in flight."""
+    if member.name in list_module_members(spec):
+        devices = [device for device in devices if device.kind is not DeviceKind.GPU]
     if spec.serving.hosting is Hosting.ISOLATED or not all(x.fixed for x in (*spec.inputs, *spec.outputs)):
         return {device.type for device in devices}
     return {

@@ -275,7 +275,8 @@ def get_host_bytes(cell: Cell, plan: Plan) -> int:
     stage = plan.open_problem.transform
     if cell[0].kind is DeviceKind.GPU and stage is not None and cell[1] in stage.modules:
         # The process of a GPU loads the whole program once. Each cell adds the host's part of its graphs.
-        is_first = cell == next(other for other in plan.cells if other[0] == cell[0] and other[1] in stage.modules)
+        neighbours = [other for other in plan.cells if other[0] == cell[0]]
+        is_first = cell == next(other for other in neighbours if other[1] in stage.modules)
         return GPU_CELL_BYTES + (stage.shared_bytes + stage.worker_bytes if is_first else 0)
     process = GPU_CELL_BYTES if cell[0].kind is DeviceKind.GPU else 0
     return process + get_cell_bytes(cell, plan) + get_second_device_bytes(cell, plan)

@@ -25,6 +25,7 @@ from ensemblectl.saving.checking.remedies import verify_draft
 from ensemblectl.saving.checking.succession import find_restart_cause, has_update_reserve, read_widths
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.formats.acceleration import describe_acceleration
+from ensemblectl.saving.formats.stored import StoredMember
 from ensemblectl.saving.observing.arguments import Arguments
 from ensemblectl.saving.observing.cases import StoredCases, list_cases
 from ensemblectl.saving.observing.clock import have_expired
@@ -33,7 +34,7 @@ from ensemblectl.saving.observing.observation import Observation, Workspace
 from ensemblectl.saving.observing.predict.attempts import observe_predict
 from ensemblectl.saving.packing.captures import Captures
 from ensemblectl.saving.progress import Progress
-from ensemblectl.saving.reading.definition import to_object_name
+from ensemblectl.saving.reading.definition import LiveModel, to_object_name
 from ensemblectl.saving.reading.project import UsedPaths, Variables
 from ensemblectl.saving.reading.sample import Sample
 from ensemblectl.saving.report import MODULE_FORMAT, SaveReport
@@ -160,16 +161,13 @@ def _write_folder(
     difference = None if check.largest_difference is None else check.largest_difference + observation.drift
     models = plain.definition.models
     speedups = {model.name: check.speedups[model.member] for model in models if model.member in check.speedups}
-    formats = {model.name: str(member.source["format"]) for model, member in zip(models, stored, strict=True)}
-    placeholders = {model.name for model in models if model.module_digest is not None}
-    formats |= dict.fromkeys(placeholders, MODULE_FORMAT)
+    formats = {model.name: _name_format(model, member) for model, member in zip(models, stored, strict=True)}
     mismatches = {flips.output: len(flips.mismatched_rows) for flips in check.flips}
     final_spec = _read_generated(draft)["spec"]
     estimators = _list_estimators(observation, final_spec, check, verify=verify)
     # The placeholder of a function without planned calls has no engine, although the function's estimators may.
     may_have_estimators = estimators is None or len(estimators) > 0
     is_misleading = may_have_estimators and not observation.originals
-    acceleration = {} if is_misleading else describe_acceleration(models, stored, final_spec)
     return SaveReport(
         destination / MANIFEST,
         formats,
@@ -179,7 +177,7 @@ def _write_folder(
         warnings,
         mismatches,
         was_served=verify,
-        acceleration={name: text for name, text in acceleration.items() if name not in placeholders},
+        acceleration={} if is_misleading else describe_acceleration(models, stored, final_spec),
         devices=check.devices,
         restart_cause=restart_cause,
         pods_can_switch=pods_can_switch,
@@ -214,6 +212,10 @@ def _list_estimators(
     if plain.definition.predict is None or spec.get("disableEngines") or "sklearn.base" not in sys.modules:
         return ()
     return check.estimators if verify and not plain.is_sealed else None
+
+
+def _name_format(model: LiveModel, member: StoredMember) -> str:
+    return str(member.source["format"]) if model.module_digest is None else MODULE_FORMAT
 
 
 def _explain_record_limit(workspace: Workspace, observation: Observation, cases: StoredCases) -> str:

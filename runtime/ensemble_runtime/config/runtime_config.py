@@ -255,7 +255,8 @@ class RuntimeConfig(Schema):
         """Return the indices of the cells that run a module of the saved program, and not their member's file."""
         members = list_module_members(self)
         gpus = {device.name for device in self.devices if device.kind is DeviceKind.GPU}
-        return [index for index, cell in enumerate(self.cells) if cell.member in members and cell.device in gpus]
+        on_gpus = [index for index, cell in enumerate(self.cells) if cell.device in gpus]
+        return [index for index in on_gpus if self.cells[index].member in members]
 
     @property
     def model_name(self) -> str:

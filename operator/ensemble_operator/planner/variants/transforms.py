@@ -79,7 +79,7 @@ def _solve_in_one_pod(problem: Problem, solve: _Solve, kinds: Collection[DeviceK
             devices_by_pod.setdefault(get_pod_group(device), []).append(device)
     candidates = []
     errors = []
-    with_gpus = [devices for devices in devices_by_pod.values() if DeviceKind.GPU in {each.kind for each in devices}]
+    with_gpus = [devices for devices in devices_by_pod.values() if _has_gpu(devices)]
     for devices in with_gpus or [list(problem.devices)]:
         try:
             candidates.append(solve(dataclasses.replace(problem, devices=tuple(devices))))
@@ -88,6 +88,10 @@ def _solve_in_one_pod(problem: Problem, solve: _Solve, kinds: Collection[DeviceK
     if not candidates:
         raise errors[0]
     return max(candidates, key=lambda plans: rank_by_objective(plans[0]))
+
+
+def _has_gpu(devices: Collection[Device]) -> bool:
+    return any(device.kind is DeviceKind.GPU for device in devices)
 
 
 def _plan_in_place(problem: Problem, best: Plan, solve: _Solve, evaluate: _Evaluate) -> Plan | None:

@@ -144,6 +144,7 @@ def restrict_to_working_gpus(spec: EnsembleSpec, devices: Sequence[Device]) -> t
                 if cause := probe(framework, gpu.uuid):
                     causes[kind] = cause
         if len(causes) < len(gpus):
+            members[i] = _keep_module_on_gpus(spec, member)
             skipped |= causes.keys()
             for kind, cause in causes.items():
                 warn_once(f"skipping the {kind} GPUs: {cause}")
@@ -153,15 +154,18 @@ def restrict_to_working_gpus(spec: EnsembleSpec, devices: Sequence[Device]) -> t
                 raise DeviceUnavailableError(f"member '{member.name}' requires a GPU, but {cause}")
             members[i] = member.model_copy(update={"device_kinds": (DeviceKind.CPU,)})
             moved.setdefault(cause, []).append(member.name)
-        is_module = member.name in list_module_members(spec) and DeviceKind.GPU in member.device_kinds
-        if is_module and len(causes) < len(gpus):  # it would get no call on a CPU, so it needs no profile there
-            members[i] = member.model_copy(update={"device_kinds": (DeviceKind.GPU,)})
     for cause, names in moved.items():
         warn_once(f"running {format_names(names)} on the CPU (set `devices.kinds: [CPU]` to keep it so): {cause}")
     if not any(DeviceKind.GPU in member.device_kinds for member in members):
         skipped |= gpus.keys()
     usable = tuple(device for device in devices if device.type not in skipped)
     return spec.model_copy(update={"members": tuple(members)}), usable
+
+
+def _keep_module_on_gpus(spec: EnsembleSpec, member: MemberSpec) -> MemberSpec:
+    """Beside a GPU, a module would get no call on a CPU, so it needs no profile there."""
+    is_module = member.name in list_module_members(spec) and DeviceKind.GPU in member.device_kinds
+    return member.model_copy(update={"device_kinds": (DeviceKind.GPU,)}) if is_module else member
 
 
 def _move_gpu_function_to_cpus(spec: EnsembleSpec, devices: Sequence[Device]) -> EnsembleSpec:
@@ -212,7 +216,7 @@ def apply_length_limits(spec: EnsembleSpec, digests: Mapping[str, str], devices:
     if all(tensor.fixed for tensor in spec.inputs):
         return spec
     files = {member.name: _lengths_path(spec, member, digests[member.name]) for member in spec.members}
-    members = [member for member in spec.members if not _runs_only_as_module(spec, member)]
+    members = _list_members_with_files(spec)
     for device in devices:
         unknown = [m for m in members if device.kind in m.device_kinds and _read_lengths(files[m.name]) is None]
         if unknown:
@@ -307,8 +311,7 @@ def check_members(
     for name, digest in digests.items():
         if digest in measured and list(digests.values()).count(digest) == 1:
             write_cache(markers[name])
-    unknown = [member for member in spec.members if not markers[member.name].exists()]
-    unknown = [member for member in unknown if not _runs_only_as_module(spec, member)]
+    unknown = [member for member in _list_members_with_files(spec) if not markers[member.name].exists()]
     groups: dict[tuple[Device, int], list[MemberSpec]] = {}
     for member in unknown:  # each is checked on its first eligible device, at its smallest batch size
         if device := next((device for device in devices if device.kind in member.device_kinds), None):
@@ -324,9 +327,15 @@ def check_members(
     _check_stacking(spec, devices)
 
 
-def _runs_only_as_module(spec: EnsembleSpec, member: MemberSpec) -> bool:
-    """No process loads the file of such a member."""
-    return member.name in list_module_members(spec) and spec.get_device_kinds(member) == (DeviceKind.GPU,)
+def _list_members_with_files(spec: EnsembleSpec) -> list[MemberSpec]:
+    """Leave out the modules that run only on GPUs, whose files no process loads."""
+    modules = list_module_members(spec)
+    members = []
+    for member in spec.members:
+        runs_only_as_module = member.name in modules and spec.get_device_kinds(member) == (DeviceKind.GPU,)
+        if not runs_only_as_module:
+            members.append(member)
+    return members
 
 
 def _check_stacking(spec: EnsembleSpec, devices: Sequence[Device]) -> None:

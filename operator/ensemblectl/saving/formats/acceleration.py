@@ -53,6 +53,8 @@ def describe_acceleration(
     settings = {member["name"]: member.get("engines") for member in spec["members"]}
     descriptions = {}
     for model, member in zip(models, stored, strict=True):
+        if model.module_digest is not None:  # its file is only a placeholder
+            continue
         engines = settings.get(model.member) or {}
         is_disabled = spec.get("disableEngines") or "*" in (engines.get("disable") or ())
         description = _describe_installed_engines(member)

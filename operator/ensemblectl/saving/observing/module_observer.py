@@ -93,7 +93,7 @@ class ModuleObserver:
             self.seconds += time.perf_counter() - started
 
     def _observe_call(self, observed: ObservedModule, module: Any, compute: Callable[[], Any], value: Any) -> Any:
-        from ensemblectl.saving.observing.predict.torch_state import record_writes
+        from ensemblectl.saving.observing.torch_state import record_writes
 
         state = _check_state(observed, module)
         arguments = _flatten(observed, value, "arguments")

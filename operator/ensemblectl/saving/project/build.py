@@ -277,7 +277,8 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str], iso
     arguments = read_project_arguments(request, build.survey.file_arguments, objects)
     # On a GPU, no model is exported, so any obstacle is that of the module.
     ineligible = obstacles if devices.may_use_gpu() else copy.ineligible
-    eligible = {name: model for name, model in models.items() if name not in ineligible and model.obstacle is None}
+    unobstructed = {name: model for name, model in models.items() if model.obstacle is None}
+    eligible = {name: model for name, model in unobstructed.items() if name not in ineligible}
     assert copy.loading is not None
     modules, loading = copy.loading.describe_modules(eligible)
     project = ImportedProject(

@@ -117,7 +117,8 @@ def _describe_member(
 def _has_small_calls(signature: SavedSignature, member: str) -> bool:
     """Return whether a member is a module that gets about one row from each worker."""
     modules = () if signature.layout.predict is None else signature.layout.predict.modules.values()
-    shapes = [shape for module in modules if module.member == member for shape in module.example.shapes]
+    examples = [module.example for module in modules if module.member == member]
+    shapes = [shape for example in examples for shape in example.shapes]
     return bool(shapes) and all(shape[:1] <= (2,) for shape in shapes)
 
 

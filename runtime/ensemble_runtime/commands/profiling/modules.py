@@ -54,10 +54,10 @@ def profile_modules(
         try:
             for done, member in enumerate(request.members, number * len(request.members) + 1):
                 digest = member.digest or fetch_member(member, cache).sha256
-                key = ProfileIdentity(digest=digest, deviceType=device.type, precision=member.precision.value)
+                identity = ProfileIdentity(digest=digest, deviceType=device.type, precision=member.precision.value)
                 costs: list[MemberCost] = process.receive("running the program's modules")
                 for cost in costs:
-                    yield {**key, **cost}
+                    yield {**identity, **cost}
                 yield ProfilingProgress(member=member.name, deviceType=device.type, batchSize=0, done=done, total=total)
         finally:
             process.end()

@@ -86,8 +86,7 @@ def profile_transforms(request: TransformProfileRequest, cache: Path, pins: Mapp
     # Loading may have had a higher peak than a record has, but each forked worker adds that of its record.
     released = _reset_peak(loaded) if is_forked else 0
 
-    options = find_functions_options(request)
-    if options is not None and (options.side_effects or options.was_saved_on_gpu):
+    if not _may_run_here(request):
         measurement = _describe_saved_costs(stored, costs)
     else:
         measurement = _measure_chain(chain, len(request.members), given, next(iter(stored), None))
@@ -167,8 +166,14 @@ def _read_stored_requests(
     return requests, samples.provenance.costs
 
 
+def _may_run_here(request: TransformProfileRequest) -> bool:
+    """Only a client's record may have side effects, and this process has no GPU."""
+    options = find_functions_options(request)
+    return options is None or not (options.side_effects or options.was_saved_on_gpu)
+
+
 def _describe_saved_costs(stored: Sequence[StoredRequest], costs: RecordCosts | None) -> _Measurement:
-    """Return what `save` has measured, for functions that have side effects, or that need a GPU."""
+    """Return what `save` has measured."""
     if costs is None:
         return _Measurement("its functions have side effects", {1: 0.0})
     return _Measurement("the records of `save`", {1: costs.seconds}, costs.rows, count_bytes(stored[0].inputs))

@@ -231,12 +231,11 @@ def check_in_place(running: RuntimeConfig, desired: RuntimeConfig, *, is_startin
         *_check_settings(running, desired, has_new_shadows=any(old.shadow != new.shadow for old, new in pairs)),
         *_check_fitted_files(running, desired),
         *_check_replacements(desired, replaced, is_starting=is_starting),
+        *_check_modules(running, desired, replaced),
     ]
     if reasons:
         return InPlaceChange(reasons[0])
     has_new_files = replaced or has_new_transform_files(running, desired)
-    if has_new_files and desired.list_module_cells():
-        return InPlaceChange("the process of a GPU has imported the program, and can hold only one version of it")
     if desired.in_place and (has_new_files or desired.verification != running.verification):
         return _replace_workers(desired)
     loads = expand_fused_groups(desired, (member.name for member in replaced))
@@ -337,6 +336,11 @@ def _check_new_shadows(running: RuntimeConfig, desired: RuntimeConfig) -> Iterat
         yield f"`shadow` cannot change in place, because rule {rule} depends on the number of members"
     if any(transform.parse_options().names_members for transform in desired.transforms or ()):
         yield "`shadow` cannot change in place, because a transform has been given the names of the combined members"
+
+
+def _check_modules(running: RuntimeConfig, desired: RuntimeConfig, replaced: Sequence[Member]) -> Iterator[str]:
+    if desired.list_module_cells() and (replaced or has_new_transform_files(running, desired)):
+        yield "the process of a GPU has imported the program, and can hold only one version of it"
 
 
 def _check_replacements(config: RuntimeConfig, replaced: Sequence[Member], *, is_starting: bool) -> Iterator[str]:

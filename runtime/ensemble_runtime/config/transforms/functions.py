@@ -136,13 +136,16 @@ class FunctionsOptions(TransformOptions):
             raise ValueError("`batched` excludes `predict`; save the ensemble again")
         if self.batched and self.side_effects:
             raise ValueError("`sideEffects` excludes `batched`, which repeats records; save the ensemble again")
+        self._check_gpu_options()
+        if self.app is not None and not self.predict:
+            raise ValueError("`app` needs `predict`; save the ensemble again")
+        return ItemSignature(self.inputs, self.outputs or parts.outputs)
+
+    def _check_gpu_options(self) -> None:
         if self.gpu is not None and not self.predict:
             raise ValueError("`gpu` needs `predict`; remove it")
         if self.modules and (self.gpu is not None or not self.predict):
             raise ValueError("`modules` needs `predict`, and excludes `gpu`; save the ensemble again")
-        if self.app is not None and not self.predict:
-            raise ValueError("`app` needs `predict`; save the ensemble again")
-        return ItemSignature(self.inputs, self.outputs or parts.outputs)
 
     @property
     def is_batched(self) -> bool:

@@ -233,7 +233,8 @@ def list_module_members(ensemble: Transformable) -> list[str]:
     names = _peek_option(ensemble, "modules")
     if not isinstance(names, list | tuple):
         return []
-    return [member.name for member in ensemble.members if member.name in names and member.partition is None]
+    whole = [member.name for member in ensemble.members if member.partition is None]
+    return [name for name in whole if name in names]
 
 
 def list_gpu_bound_members(ensemble: Transformable) -> list[str]:

@@ -74,8 +74,8 @@ class LocalModules:
         """See `ModuleBackend.compute`."""
         with self._lock:
             called = self._running[members[0]]
-            siblings = [self._modules.loaded.get(member) for member in members[1:]]
-            modules = [called, *(loaded for loaded in siblings if loaded and self._provide_runner(loaded))]
+            siblings = filter(None, map(self._modules.loaded.get, members[1:]))
+            modules = [called, *filter(self._provide_runner, siblings)]
             call = Call(tuple(loaded.layout.member for loaded in modules), arguments)
             is_only_thread = threading.current_thread() is threading.main_thread() and not self._has_concurrent_requests
             for member in call.members:

@@ -116,9 +116,10 @@ class Geometry:
         busy = {i for i, cell in enumerate(config.cells) if self.in_flight[i] > 1 or cell.device in remotes}
         return frozenset(p for p, hosted in enumerate(self.processes) if not busy.isdisjoint(hosted))
 
-    def list_module_processes(self, config: RuntimeConfig) -> list[int]:
-        """Return the processes that run modules of the saved program. Each GPU has at most one."""
-        return sorted({self.hosts[cell] for cell in config.list_module_cells()})
+    def create_module_links(self, config: RuntimeConfig) -> dict[int, ModuleLink]:
+        """Return a link for each process that runs modules of the saved program. Each GPU has at most one."""
+        processes = {self.hosts[cell] for cell in config.list_module_cells()}
+        return {process: ModuleLink() for process in sorted(processes)}
 
     def siblings(self, process: int) -> frozenset[int]:
         """Return a prediction process and all processes that share a member with it."""
@@ -134,12 +135,11 @@ class Geometry:
         cell_groups = computed_cells(config)
         workers = {cell: place for place, cells in enumerate(cell_groups) for cell in cells}
         shared = find_shared_processes(config)
-        module_cells = config.list_module_cells()
         hosts: list[object] = []
         for index, cell in enumerate(config.cells):
             worker = workers[index]
-            host = cell.device if cell.device in together else shared.get(worker, worker)
-            hosts.append(("modules", cell.device) if index in module_cells else host)
+            hosts.append(cell.device if cell.device in together else shared.get(worker, worker))
+        hosts = _join_module_cells(config, hosts)
         numbers = {host: process for process, host in enumerate(dict.fromkeys(hosts))}
         processes = _group_indices([numbers[host] for host in hosts], len(numbers))
         places = {member.name: place for place, member in enumerate(config.members)}
@@ -290,7 +290,7 @@ class Arena:
         self.versions = VersionTable(config, len(geo.processes), geo.gateways)
         self.analysis = AnalysisTable(len(config.members), geo.gateways)
         self.transforms = TransformTable(config)
-        self.module_links = {process: ModuleLink() for process in geo.list_module_processes(config)}
+        self.module_links = geo.create_module_links(config)
         """By the number of each prediction process that runs modules of the saved program."""
         self.version_number = 0
         """The version that `config` belongs to; see `at`."""
@@ -372,6 +372,14 @@ def _gateway_range(total: int, gateways: int, gateway: int) -> range:
 def _as_rows(area: memoryview, spec: TensorSpec, rows: int) -> NDArray[np.generic]:
     table: NDArray[np.generic] = np.frombuffer(area, spec.numpy).reshape(rows, *spec.shape)
     return table
+
+
+def _join_module_cells(config: RuntimeConfig, hosts: list[object]) -> list[object]:
+    """Give the modules on each GPU one process of their own."""
+    joined = list(hosts)
+    for index in config.list_module_cells():
+        joined[index] = ("modules", config.cells[index].device)
+    return joined
 
 
 def _group_indices(groups: Sequence[int], count: int) -> tuple[tuple[int, ...], ...]:

@@ -26,6 +26,7 @@ from ensemblectl.saving.observing.predict.ensemble import PredictEnsemble
 from ensemblectl.saving.observing.predict.gpu_run import GpuRun, compare_on_gpu, describe_modules, find_gpu_tolerance
 from ensemblectl.saving.observing.predict.modules import (
     ModulePlan,
+    PlannedModule,
     explain_missing_cells,
     measure_unshared_bytes,
     plan_modules,
@@ -68,7 +69,7 @@ def observe_predict(
     """
     modules = [model.original for model in definition.models if model.kind is Kind.TORCH]
     if modules and definition.project is None:
-        from ensemblectl.saving.observing.predict.torch_state import preserve_modules  # it imports torch
+        from ensemblectl.saving.observing.torch_state import preserve_modules  # it imports torch
 
         cleanup.enter_context(preserve_modules(modules))
     reference = reference or _provide_reference(workspace, definition)
@@ -186,34 +187,17 @@ def _observe(
     except Exception as error:  # loading runs the methods of the user's objects
         raise SaveError(summarize_error(error).removeprefix("SaveError: ")) from error
     started = time.monotonic()
-    has_unseen_modules = any(
-        workspace.observer.find(model.original) is None for model in base.models if model.kind is Kind.TORCH
-    )
-    program.observer = workspace.observer if has_unseen_modules else None
-    traces = recording.provide_traces(workspace, base, program, len(expected))
-    program.observer = None
+    traces = _trace_calls(workspace, base, program, recording, len(expected))
     if workspace.ledger.has_side_effects:
         base, expected, traces = mask_varying(base, expected, traces)
     record_seconds = max((time.monotonic() - started) / len(traces), min(trace.seconds for trace in traces))
     warnings = list(_describe_varying(base))
-    drift = 0.0
-    if workspace.ledger.has_independent_results:
-        pair = expected[: len(traces)], [trace.results[0] for trace in traces]
-        drift = _measure_drift(base.models, *pair, warnings) if gpu is None else compare_on_gpu(*pair, gpu, warnings)
-    obstacles: dict[str, str] = {}
-    for trace in traces:
-        obstacles = dict(trace.obstacles) | obstacles
-    obstacles |= program.unsuitable
+    drift = _compare_copy(base, expected, traces, gpu, warnings) if workspace.ledger.has_independent_results else 0.0
+    obstacles = _collect_obstacles(program, traces)
     plan = _plan_cpu_modules(workspace, base) if gpu is None else gpu.plan
-    has_cells = gpu is None or gpu.has_cells
     members = _plan_members(base, program, traces, obstacles, has_modules=gpu is not None and bool(plan.modules))
-    modules = plan.modules
-    if has_cells:
-        members, modules = add_module_members(members, modules, len(traces))
-    members = members or [plan_placeholder(_name_placeholder(base), len(traces))]
-    layouts = {name: module.layout for name, module in modules.items()}
-    assert base.predict is not None
-    base = replace(base, predict=base.predict.model_copy(update={"modules": layouts}))
+    members, modules = _complete_members(base, members, plan, gpu, len(traces))
+    base = _add_layouts(base, modules)
 
     plain = PredictEnsemble(base, program, members)
     plain.takes_probes = gpu is None
@@ -242,6 +226,56 @@ def _observe(
         gpu_tolerance=None if gpu is None else gpu.tolerance,
         costs=recording.measure_costs(traces, len(members)) if plain.is_sealed else None,
     )
+
+
+def _trace_calls(
+    workspace: Workspace, base: Definition, program: ProgramCopy, recording: Recording, count: int
+) -> Sequence[ProgramTrace]:
+    """Return the traces of so many records. The observer watches them too, unless it has seen each module before."""
+    modules = [model.original for model in base.models if model.kind is Kind.TORCH]
+    has_seen_all = all(map(workspace.observer.find, modules))
+    program.observer = None if has_seen_all else workspace.observer
+    traces = recording.provide_traces(workspace, base, program, count)
+    program.observer = None
+    return traces
+
+
+def _collect_obstacles(program: ProgramCopy, traces: Sequence[ProgramTrace]) -> dict[str, str]:
+    """Return the first obstacle of each model."""
+    obstacles: dict[str, str] = {}
+    for trace in traces:
+        obstacles = dict(trace.obstacles) | obstacles
+    return obstacles | program.unsuitable
+
+
+def _compare_copy(
+    base: Definition,
+    expected: Sequence[Result],
+    traces: Sequence[ProgramTrace],
+    gpu: GpuRun | None,
+    warnings: list[str],
+) -> float:
+    """Return the largest difference between the reference and the traced copy."""
+    traced = [trace.results[0] for trace in traces]
+    if gpu is None:
+        return _measure_drift(base.models, expected[: len(traces)], traced, warnings)
+    return compare_on_gpu(expected[: len(traces)], traced, gpu, warnings)
+
+
+def _complete_members(
+    base: Definition, members: list[PlannedMember], plan: ModulePlan, gpu: GpuRun | None, records: int
+) -> tuple[list[PlannedMember], Mapping[str, PlannedModule]]:
+    """Add the members of the modules that get cells. An ensemble needs one member, even if it computes nothing."""
+    modules = plan.modules
+    if gpu is None or gpu.has_cells:
+        members, modules = add_module_members(members, modules, records)
+    return members or [plan_placeholder(_name_placeholder(base), records)], modules
+
+
+def _add_layouts(base: Definition, modules: Mapping[str, PlannedModule]) -> Definition:
+    assert base.predict is not None
+    layouts = {name: module.layout for name, module in modules.items()}
+    return replace(base, predict=base.predict.model_copy(update={"modules": layouts}))
 
 
 def _load_program(base: Definition, *, keeps_gpu: bool) -> ProgramCopy:
@@ -311,8 +345,9 @@ def _describe_calls(
     assert plain.definition.predict is not None
     descriptions = {}
     pairs = list(zip(plain.definition.predict.calls, plain.definition.models, strict=True))
+    pairs = [(call, model) for call, model in pairs if not model.module_digest]
     for name in plain.program.models:
-        methods = {model.member: call.method for call, model in pairs if call.model == name and not model.module_digest}
+        methods = {model.member: call.method for call, model in pairs if call.model == name}
         parts = list(map(_describe_method, methods.values()))
         if name in obstacles or not original_calls.keys().isdisjoint(methods):
             cause = obstacles.get(name, "they do not fit a member")

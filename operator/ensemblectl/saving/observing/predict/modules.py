@@ -117,7 +117,9 @@ def explain_missing_cells(
 def measure_unshared_bytes(definition: Definition, modules: Sequence[PlannedModule]) -> int:
     """Return the memory of the modules that each worker loads for itself, in FP32."""
     loading = None if definition.project is None else definition.project.loading
-    late = [module.model for module in modules if loading is not None and module.model.name in loading.after_import]
+    if loading is None:
+        return 0
+    late = [module.model for module in modules if module.model.name in loading.after_import]
     return sum(4 * weight.numel() for model in late for weight in model.original.parameters())
 
 

@@ -207,7 +207,7 @@ class TracedFunction:
     def _record_writes(self, name: str) -> AbstractContextManager[Sequence[str]]:
         if not self._program.is_torch_module(name):
             return nullcontext(())
-        from ensemblectl.saving.observing.predict.torch_state import record_writes  # it imports torch
+        from ensemblectl.saving.observing.torch_state import record_writes  # it imports torch
 
         return record_writes(self._program.models[name])
 
