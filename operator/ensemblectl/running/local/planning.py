@@ -6,6 +6,7 @@ import math
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -36,7 +37,7 @@ from ensemble_runtime.commands.messages.profiling import PairsRequest
 from ensemble_runtime.commands.table import INTERFERENCE, SERVE
 from ensemble_runtime.config import DeviceKind, Member
 from ensemble_runtime.config.formats import format_info
-from ensemble_runtime.config.transforms.spec import is_batched, list_module_members
+from ensemble_runtime.config.transforms.spec import find_functions_options, is_batched, list_module_members
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.clients.host.client import run_runtime_command
@@ -191,11 +192,13 @@ def prepare_planning(
     sample, items = (None, None) if data is None else _read_samples(ensemble, data)
     profile_on = partial(_profile_devices, ensemble, digests, stated, row_bytes, sample, refresh=refresh, quick=quick)
     if spec.transforms:
-        is_optional = has_few_rows and is_batched(spec.transforms)
+        load = partial(load_transform_profile, spec, stated, _profile_store(spec, items), items, refresh=refresh)
+        if _keeps_its_gpu(spec, devices):  # its profile times nothing, so the two imports of the program may overlap
+            with ThreadPoolExecutor(1) as pool:
+                loading = pool.submit(load, quiet=True)
+                return _merge_transforms(profile_on(devices), loading.result())
         with _import_member_libraries(spec, devices):
-            transforms = load_transform_profile(
-                spec, stated, _profile_store(spec, items), items, refresh=refresh, is_optional=is_optional
-            )
+            transforms = load(is_optional=has_few_rows and is_batched(spec.transforms))
         profile_on = partial(_add_transforms, profile_on, transforms)
     is_open = spec.devices.max is None and "cpu_cores_per_device" not in spec.devices.model_fields_set
     if spec.objective.goal is Goal.LATENCY and is_open:
@@ -256,6 +259,13 @@ def _prepare_unprofiled(
     )
 
 
+def _keeps_its_gpu(spec: EnsembleSpec, devices: Sequence[Device]) -> bool:
+    """Return whether a program that was saved on a GPU has one here."""
+    options = find_functions_options(spec)
+    has_gpu = any(device.kind is DeviceKind.GPU for device in devices)
+    return has_gpu and options is not None and options.was_saved_on_gpu
+
+
 def _import_member_libraries(spec: EnsembleSpec, devices: Sequence[Device]) -> AbstractContextManager[None]:
     """Overlap these imports with the transforms' profile, which counts only its own CPU time."""
     has_only_cpus = all(device.kind is DeviceKind.CPU for device in devices)
@@ -275,7 +285,10 @@ def _add_transforms(
     profile_on: Callable[[tuple[Device, ...]], PlanningInput], transforms: ProfileTable, devices: tuple[Device, ...]
 ) -> PlanningInput:
     """Profile the members on the devices, and add the transforms' profile and the cores that they may use."""
-    prepared = profile_on(devices)
+    return _merge_transforms(profile_on(devices), transforms)
+
+
+def _merge_transforms(prepared: PlanningInput, transforms: ProfileTable) -> PlanningInput:
     return replace(prepared, profiles=prepared.profiles.merge(transforms), local_cores=count_local_cores())
 
 

@@ -303,6 +303,7 @@ def load_transform_profile(
     *,
     refresh: bool,
     is_optional: bool = False,
+    quiet: bool = False,
 ) -> ProfileTable:
     """Return a table with the profile of an ensemble's transforms: a stated or cached one, or a new measurement.
 
@@ -311,6 +312,7 @@ def load_transform_profile(
         sample: The items to profile on, for which `store` was opened.
         refresh: Ignore a cached profile.
         is_optional: Return an empty table instead of measuring.
+        quiet: Show no progress, because another thread does.
 
     Raises:
         RuntimeCommandError: A transform cannot be loaded, or rejects an item of the sample.
@@ -322,17 +324,20 @@ def load_transform_profile(
     if profile is None and is_optional:
         return ProfileTable()
     if profile is None:
-        profile = _measure_transforms(spec, sample)
+        profile = _measure_transforms(spec, sample, quiet=quiet)
         store.discard(key)
         store.save(profile)
     return build_table([profile])
 
 
-def _measure_transforms(spec: EnsembleSpec, sample: ProfilingRows | None) -> Profile:
+def _measure_transforms(spec: EnsembleSpec, sample: ProfilingRows | None, *, quiet: bool) -> Profile:
     request = build_profile_request(spec)
     if is_profiled_on_samples(spec):
         request |= spec.model_dump(mode="json", by_alias=True, include={"verification"})
-    with progress() as bar, tempfile.TemporaryFile() as file:  # it has no name, so no items can be left behind
+    with (
+        progress(quiet=quiet) as bar,
+        tempfile.TemporaryFile() as file,
+    ):  # it has no name, so no items can be left behind
         bar.add_task("profiling", total=None, detail=f"transform {format_transform_name(spec)}")
         if sample is not None:
             file.write(sample.content)
