@@ -4,14 +4,20 @@ import json
 import sys
 
 from ensemble_runtime.__main__ import _build_parser
-from ensemble_runtime.commands.model_files import FetchRequest
-from ensemble_runtime.commands.profiling import PartitionRequest, ProfileRequest
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.transforms.profiling import TransformProfileRequest
 from ensemble_runtime.config.transforms.registry import load_options_class
-from ensemble_runtime.config.updates import Update
 
 request = json.load(sys.stdin)
+if request["release"] == 9:
+    from ensemble_runtime.commands.model_files import FetchRequest
+    from ensemble_runtime.commands.profiling import PartitionRequest, ProfileRequest
+    from ensemble_runtime.config.updates import Update
+else:
+    from ensemble_runtime.commands.messages.fetch import FetchRequest
+    from ensemble_runtime.commands.messages.profiling import PartitionRequest, ProfileRequest
+    from ensemble_runtime.config.rollouts.updates import Update
+
 parser = _build_parser("serve")  # without the plug-ins, whose entry points are those of the checkout
 
 DOCUMENTS = {

@@ -39,8 +39,6 @@ class SaveReport:
     """Why a server of the folder's earlier version cannot switch in place. Empty if it can; None for a new folder."""
     calls: Mapping[str, str] = field(default_factory=dict)
     """With `predict`: for each model, which of its calls are planned. Or why none is."""
-    modules: Mapping[str, str] = field(default_factory=dict)
-    """With `predict`: for each torch model, how it runs on a GPU."""
     placement: str = ""
     """With a `predict` that has used a GPU: whether its workers run on GPUs, or only its members."""
     precisions: Mapping[str, str] = field(default_factory=dict)
@@ -72,6 +70,8 @@ class SaveReport:
     """Whether the earlier version's manifest gives its pods the memory and the sidecars for a switch in place."""
     is_app: bool = False
     """Whether the project is a web app."""
+    modules: Mapping[str, str] = field(default_factory=dict)
+    """Where each torch module runs on a GPU, or why it has no member there."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import requests
 
 import ensemblectl
 from support.gpu import stub_libraries
@@ -56,15 +57,12 @@ def read_gpu_option(saved):
     return read_spec(saved / "ensemble.yaml")["transforms"][0]["options"].get("gpu")
 
 
-def test_members_alone_get_cells_in_their_own_precision(folder, outcome):
-    members = read_spec(folder / "split/ensemble.yaml")["members"]
-    precisions = {member["name"]: member.get("precision", "FP32") for member in members}
-    halves = dict.fromkeys(["parallel", "moved", "half", "inside"], "FP16")
-    assert precisions == halves | {"brain": "BF16", "full": "FP32"}
+def test_members_alone_get_cells(folder, outcome):
+    names = ["parallel", "moved", "half", "brain", "inside", "full"]
+    assert read_spec(folder / "split/ensemble.yaml")["transforms"][0]["options"]["modules"] == names
 
     report = outcome["split"]
-    assert report["formats"] == dict.fromkeys(precisions, "ONNX") | {"brain": "Python"}
-    assert set(report["calls"].values()) == {"its calls are planned"}
+    assert report["formats"] == dict.fromkeys(names, "torch module")
     assert read_gpu_option(folder / "split") is None
     assert report["placement"].startswith("the workers run on CPUs")
     assert [text for text in report["warnings"] if re.search("mean.*from the GPU to the CPU", text)]
@@ -88,7 +86,7 @@ def test_gpu_work_outside_the_members_keeps_the_workers_on_gpus(folder, outcome,
 
 def test_gpu_memory_covers_the_weights_of_another_branch_but_not_of_another_function(folder):
     assert read_gpu_option(folder / "saved")["memoryMib"] > 128 + 64
-    assert read_gpu_option(folder / "volume")["memoryMib"] == 128
+    assert read_gpu_option(folder / "volume")["memoryMib"] < read_gpu_option(folder / "saved")["memoryMib"] - 64
 
 
 def test_function_leaves_its_gpu_only_with_a_warning(folder, outcome):
@@ -105,7 +103,21 @@ def test_folder_serves_without_a_gpu(folder, outcome, name, capfd):
     with ensemblectl.Ensemble.load(folder / name / "ensemble.yaml") as ensemble:
         served = ensemble.predict(outcome["records"])["prediction"]
     np.testing.assert_allclose(served.tolist(), outcome[name]["results"], atol=1e-2)
-    assert ("may be far slower" in capfd.readouterr().err) == (name == "saved")
+    assert "may be far slower" in capfd.readouterr().err
+
+
+def test_cells_keep_the_precision_of_each_fold(folder, outcome, gpu_variables, monkeypatch, new_interpreters):
+    for name, value in gpu_variables.items():
+        monkeypatch.setenv(name, value)
+    with serve(folder / "split/ensemble.yaml") as (url, _):
+        response = requests.post(f"{url}/v1/models/split:predict", json={"instances": outcome["records"]}, timeout=300)
+        served = response.json()["predictions"]
+        assert sum_metric(url, "ensemble_model_calls_total", path="cell") == 6 * len(served)
+    np.testing.assert_allclose(served, outcome["split"]["results"], atol=1e-6)
+
+
+def test_flips_of_a_large_photo_do_not_cost_the_cells(outcome):
+    assert outcome["flips"]["placement"].startswith("the workers run on CPUs")
 
 
 def wait_for_restarts(url, count):

@@ -93,7 +93,7 @@ def report(release: int, source: Path) -> Body:
             arguments = [command[1:] for command in commands if command[0] == "ensemble-runtime"]
             update = body["metadata"].get("annotations", {}).get(labels.UPDATE)
             pods.append({"commands": arguments, "files": files, "update": update})
-    request = json.dumps({"pods": pods, "transforms": TRANSFORMS})
+    request = json.dumps({"release": release, "pods": pods, "transforms": TRANSFORMS})
     result = run_python(source, str(ROOT / "tests" / "support" / "previous_runtime.py"), text=request)
     assert result.returncode == 0, result.stderr
     return json.loads(result.stdout)

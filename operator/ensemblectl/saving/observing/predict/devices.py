@@ -34,6 +34,8 @@ MIN_RESERVED_ROWS = 2
 _TIMED_RECORDS = 8
 _MAX_LIGHT_VALUES = 2**20
 """A record's own operators may process so many values on a CPU, which is a few passes over a photo of 224 x 224."""
+_LIGHT_PASSES = 2
+"""They may also pass so often over the models' arguments and outputs, as flips do. A worker copies those anyway."""
 _MEMORY_HEADROOM = 1.25
 """torch's allocator fragments its memory."""
 _MEMORY_STEP_MIB = 64
@@ -90,7 +92,7 @@ def explain_own_gpu_work(use: GpuUse | None) -> str | None:
         return "a model that `members` does not name runs on the GPU"
     if use.foreign_operator is not None:
         return f"its own code runs the operator {use.foreign_operator} on the GPU"
-    if use.own_values > _MAX_LIGHT_VALUES:
+    if use.own_values > _MAX_LIGHT_VALUES + _LIGHT_PASSES * use.passed_values:
         return f"its own code processes {use.own_values:,} values of a record on the GPU"
     return None
 

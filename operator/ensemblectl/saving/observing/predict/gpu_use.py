@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 import threading
 import time
-import warnings
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -40,7 +39,9 @@ from ensemblectl.saving.reading.cpu_calls import PRECISIONS, skip_compilation
 _PRODUCTS = re.compile(r"mm$|conv(olution|\dd|_)|linear|matmul|einsum|attention|lstm|gru|rnn|transformer")
 """The operators whose dtype is the precision of a network."""
 _MAX_OBSERVED_RECORDS = 8
-_TRANSFERS = {"_local_scalar_dense", "_to_copy", "copy_", "item", "lift_fresh", "to"}
+_UTILIZATION_SECONDS = 1.5
+"""The driver reports the utilization of its latest period, which lasts up to a second."""
+_TRANSFERS = {"_local_scalar_dense", "_to_copy", "copy_", "item", "lift_fresh", "record_stream", "to"}
 
 
 @dataclass
@@ -58,6 +59,8 @@ class GpuUse:
     own_operators: Counter[str] = field(default_factory=Counter)
     own_values: int = 0
     """The most values that those operators have processed for one record."""
+    passed_values: int = 0
+    """The most values that the named models have taken and returned for one record."""
     devices: set[int] = field(default_factory=set)
     memory_bytes: int = 0
     """The weights, and the peak of a record."""
@@ -119,9 +122,10 @@ class _Observer:
         """The operands on GPUs. Those that outlive their records are weights or caches."""
         self._thread = threading.local()
         self._values = 0
+        self._passed_values = 0
 
     def run_record(self, run: Callable[[], object]) -> None:
-        self._values = 0
+        self._values = self._passed_values = 0
         try:
             with self._observe_operators():
                 run()
@@ -132,6 +136,7 @@ class _Observer:
             self.use.devices.add(torch.cuda.current_device())
             run()
         self.use.own_values = max(self.use.own_values, self._values)
+        self.use.passed_values = max(self.use.passed_values, self._passed_values)
 
     def call_model(self, name: str, own: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if self._model is not None:
@@ -139,9 +144,11 @@ class _Observer:
         self._thread.model = name
         try:
             with self._observe_operators():  # the function may have started this thread
-                return own(*args, **kwargs)
+                output = own(*args, **kwargs)
         finally:
             self._thread.model = None
+        self._passed_values += sum(tensor.numel() for tensor in filter(_is_on_gpu, tree_leaves((args, kwargs, output))))
+        return output
 
     def _observe_operators(self) -> AbstractContextManager[Any]:
         return nullcontext() if self.use.is_opaque else _OperatorMode(self.record_operator)
@@ -243,8 +250,17 @@ def _time_records(
 
 
 def measure_busy_seconds(run: Callable[[], object]) -> float:
-    """Return the time in which the kernels of a record run, or 0 if the driver does not report it."""
-    with warnings.catch_warnings(action="ignore"):
-        with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CUDA]) as profiler:
-            run()
-        return float(sum(event.self_device_time_total for event in profiler.key_averages())) / 1e6
+    """Return the time in which the kernels of a record run, or 0 if the driver does not report it.
+
+    The kernels of other processes count too, which can only lower the number of workers.
+    """
+    started = time.perf_counter()
+    runs = 0
+    while time.perf_counter() - started < _UTILIZATION_SECONDS:
+        run()
+        runs += 1
+    seconds = (time.perf_counter() - started) / runs
+    try:
+        return seconds * float(torch.cuda.utilization()) / 100
+    except Exception:  # NVML has errors of its own, and does not measure a MIG instance
+        return 0.0

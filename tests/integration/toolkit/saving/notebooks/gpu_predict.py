@@ -89,6 +89,12 @@ def filter_volume(record):
     return fold(volume[:1])[0].tolist()
 
 
+@torch.no_grad()
+def flip_photo(record):
+    photo = torch.tensor(record["x"]).expand(2**17, 4).contiguous().cuda()
+    return [fold(photo.flip(axes))[0].tolist() for axes in ([0], [1], [0, 1])]
+
+
 def take_gradients(record):
     rows = torch.tensor([record["x"]], device="cuda", requires_grad=True)
     return torch.autograd.grad(fold(rows).sum(), rows)[0][0].tolist()
@@ -110,6 +116,7 @@ full = folds["full"]
 save("thread", {"fold": fold}, detect_in_thread)
 save("opaque", {"fold": fold}, reject_observer)
 save("volume", {"fold": fold}, filter_volume)
+save("flips", {"fold": fold}, flip_photo)
 save("gradients", {"fold": fold}, take_gradients)
 save("only-cpus", {"fold": fold}, filter_volume, manifest={"spec": {"devices": {"kinds": ["CPU"]}}})
 save("no-gpu", {}, lambda record: sum(record["x"]))
