@@ -25,6 +25,8 @@ _GPU_NAME = re.compile(rf"({'|'.join(GPU_TYPES)})(:\d+)?")
 _HOST_ARGUMENTS = {"numpy": 0, "__array__": 0, "_pack_padded_sequence": 1}
 """By operator, the position of the argument that must be on the CPU."""
 _IN_PLACE = re.compile(r".*[^_]_|__setitem__|__i(add|sub|mul|truediv|floordiv|mod|pow|and|or|xor)__")
+_REINTERPRETING = ("from_file", "frombuffer", "view")
+_DESERIALIZERS = ("torch._utils", "torch.serialization", "torch.storage")
 _CONTAINER_DEPTH = 3
 """A module may keep tensors in a list or a dictionary, which may be nested, or even hold itself."""
 
@@ -43,7 +45,7 @@ class PlacementMode(PatchingMode):
 
     def __torch_function__(self, operator: Operator, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = getattr(operator, "__name__", "")
-        kwargs = {key: self._replace(value, is_device=key == "device") for key, value in (kwargs or {}).items()}
+        kwargs = self._replace_keywords(kwargs or {}, reads_bytes=_reads_bytes(name, sys._getframe(1)))
         if kwargs.get("pin_memory") and self.device.type == "cpu":  # it needs a driver
             kwargs["pin_memory"] = False
         if name in ("to", "type"):
@@ -70,6 +72,12 @@ class PlacementMode(PatchingMode):
         """See `PatchingMode.allows_cpu_autocast`."""
         self.has_seen_halves |= self.widens_halves
         return not self.widens_halves
+
+    def _replace_keywords(self, kwargs: dict[str, Any], *, reads_bytes: bool) -> dict[str, Any]:
+        replaced = {key: self._replace(value, is_device=key == "device") for key, value in kwargs.items()}
+        if reads_bytes and "dtype" in kwargs:
+            replaced["dtype"] = kwargs["dtype"]
+        return replaced
 
     def _replace(self, value: Any, *, is_device: bool) -> Any:
         """Return what an argument stands for."""
@@ -118,6 +126,11 @@ class PlacementMode(PatchingMode):
     def place(self, tensor: Any, device: Any) -> Any:
         """Return a tensor on a device, in the dtype that its own stands for."""
         return tensor.to(device, self._replace(tensor.dtype, is_device=False))
+
+
+def _reads_bytes(name: str, caller: FrameType) -> bool:
+    """Return whether a call's dtype describes stored bytes, such as those of a checkpoint in 16 bits."""
+    return name in _REINTERPRETING or caller.f_globals.get("__name__") in _DESERIALIZERS
 
 
 def _is_loading_library(caller: FrameType) -> bool:
