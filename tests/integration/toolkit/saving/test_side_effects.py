@@ -146,7 +146,7 @@ def test_use_of_a_gpu_is_observed_within_the_two_runs(tmp_path, tmp_path_factory
     call = f'ensemblectl.save("../saved", predict={predict}, data={RECORDS}, verify=False)'
     definitions = textwrap.dedent(source) if predict == "predict" else ""
     code = f"{definitions}\nimport json, ensemblectl; print(json.dumps(str({call})))"
-    assert "run on GPUs" in project.evaluate(code)
+    assert "go to cells" in project.evaluate(code)
     assert_saved_within_two_runs(journal.read())
 
 

@@ -340,14 +340,9 @@ def test_batched_script_loads_a_pickle_of_its_main_module_in_each_call(tmp_path)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("dtype", "placement"), [("float32", "run on CPUs"), ("float16", "run on GPUs")])
-def test_project_keeps_its_gpu_on_the_stub_driver(tmp_path, tmp_path_factory, monkeypatch, dtype, placement):
-    variables = stub_libraries.environment(tmp_path_factory.mktemp("stubs"))
-    # The stub belongs to the machine, so it is installed. `save` would store a package from its source folder.
-    installed = tmp_path_factory.mktemp("machine") / "site-packages"
-    shutil.copytree(stub_libraries.HERE, installed / "support/gpu")
-    shutil.copy(stub_libraries.HERE / "site/sitecustomize.py", installed)
-    variables["PYTHONPATH"] = os.pathsep.join(filter(None, [str(installed), os.environ.get("PYTHONPATH")]))
+@pytest.mark.parametrize("dtype", ["float32", "float16"])
+def test_project_keeps_its_gpu_on_the_stub_driver(tmp_path, tmp_path_factory, monkeypatch, new_interpreters, dtype):
+    variables = stub_libraries.install_environment(tmp_path_factory.mktemp("stubs"))
     project = Project(tmp_path / "project", dict(variables))
     project.write(
         {
@@ -378,16 +373,15 @@ def test_project_keeps_its_gpu_on_the_stub_driver(tmp_path, tmp_path_factory, mo
     records = [{"x": [row / 3, 0.5]} for row in range(4)]
     project.write_records("records.jsonl", records)
     expected = project.predict(records)
-    assert f"the workers {placement}" in project.save(tmp_path / "saved")
+    assert "the workers run on CPUs" in project.save(tmp_path / "saved")
     shutil.rmtree(project.root)
 
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     with serve(tmp_path / "saved/ensemble.yaml") as (url, _):
-        wait_for_engines(url)  # this stub has no ONNX Runtime, so the members of CPU workers run in place
         np.testing.assert_allclose(predict_concurrently(url, records), expected, atol=5e-3)
         assert sum_metric(url, "ensemble_transform_original_calls_total") == 0
-        assert (sum_metric(url, "ensemble_cell_rows_total") > 0) == (dtype == "float32")
+        assert sum_metric(url, "ensemble_model_calls_total", path="cell") == 2 * len(records)
 
 
 @pytest.mark.parametrize(
