@@ -46,6 +46,7 @@ def test_traced_sizes_stay_on_the_host(gpu: Device, tmp_path: Path) -> None:
 def test_traced_recurrent_model_runs_on_both_devices(
     gpu: Device, core: Device, tmp_path: Path, kind: str, traced_on_gpu: bool
 ) -> None:
+    """cuDNN warns if the weights are not in one block, and a warning in our code is an error."""
     torch = pytest.importorskip("torch")
 
     class Net(torch.nn.Module):

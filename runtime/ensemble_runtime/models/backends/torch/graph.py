@@ -13,7 +13,7 @@ import copy
 import io
 import re
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -34,6 +34,8 @@ _FACTORY_OPS = {f"aten::{name}" for name in ("arange", "empty", "full", "linspac
 """Operators that create tensors from scalars."""
 _DROPOUT_OPS = [f"aten::{x}dropout{y}" for x in ("", "feature_", "alpha_", "feature_alpha_") for y in ("", "_")]
 """Operators whose third argument is the training mode."""
+_RECURRENT_MODES = {1: "RNN_TANH", 3: "GRU", 4: "LSTM"}
+"""By the number of gates. The activation does not change the layout of the weights."""
 _CONV_ARGUMENTS, _CONV_TRANSPOSE_ARGUMENTS = (0, 1, 2, 3, 4, 5, 8), (0, 1, 2, 3, 4, 7, 8, 5)
 """The positions of the arguments of `aten::_convolution` that the public operators take, in their order."""
 
@@ -107,8 +109,53 @@ def flatten_program(program: ExportedProgram, precision: torch.dtype) -> FlatPro
 
 
 def cast_weights(module: Any, precision: torch.dtype) -> Any:
-    """Cast a module's weights to a precision. With FP32, the default, a module with float64 weights is unchanged."""
-    return module if precision is torch.float32 and torch.float64 in weight_dtypes(module) else module.to(precision)
+    """Cast a module's weights to a precision. With FP32, the default, a module with float64 weights keeps them."""
+    keeps_float64 = precision is torch.float32 and torch.float64 in weight_dtypes(module)
+    if not keeps_float64:
+        module = module.to(precision)
+    if any(weight.is_cuda for weight in module.parameters()):
+        flatten_recurrent_weights(module)
+    return module
+
+
+def flatten_recurrent_weights(module: Any) -> None:
+    """Move the weights of each recurrent layer into one block, which cuDNN would otherwise copy together in each call.
+
+    `torch.nn.LSTM` does so whenever it is moved or cast, but a model file has only the weights and the operator.
+    """
+    for layer in module.modules():
+        weights = dict(layer.named_parameters(recurse=False))
+        flat_layer = _build_recurrent_layer(weights)
+        if flat_layer is None:
+            continue
+        flat_layer.load_state_dict(weights)
+        for name, flat_weight in flat_layer.named_parameters():
+            weights[name].data = flat_weight.data
+
+
+def _build_recurrent_layer(weights: Mapping[str, torch.Tensor]) -> torch.nn.RNNBase | None:
+    """Return a layer whose parameters have the names and shapes of these, or None if there is no such layer."""
+    first, recurrent, projection = (weights.get(f"weight_{kind}_l0") for kind in ("ih", "hh", "hr"))
+    if first is None or recurrent is None:
+        return None
+    hidden_size = (recurrent if projection is None else projection).shape[-1]
+    mode = _RECURRENT_MODES.get(len(first) // hidden_size)
+    if mode is None:
+        return None
+    is_bidirectional = "weight_ih_l0_reverse" in weights
+    layer = torch.nn.RNNBase(
+        mode,
+        first.shape[-1],
+        hidden_size,
+        num_layers=sum(name.startswith("weight_ih_l") and not name.endswith("_reverse") for name in weights),
+        bias="bias_ih_l0" in weights,
+        bidirectional=is_bidirectional,
+        proj_size=0 if projection is None else len(projection),
+        device=first.device,
+        dtype=first.dtype,
+    )
+    shapes = {name: weight.shape for name, weight in layer.named_parameters()}
+    return layer if shapes == {name: weight.shape for name, weight in weights.items()} else None
 
 
 def weight_dtypes(module: Any) -> list[torch.dtype]:
