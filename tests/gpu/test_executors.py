@@ -28,6 +28,7 @@ from support.gpu.member_checks import (
     SMALL,
     Member,
     check_batches,
+    check_heap_neighbor,
     check_sharing,
     request_ids,
 )
@@ -54,6 +55,10 @@ def test_members_of_all_formats_share_uploaded_rows(gpu: Device, tmp_path: Path)
     pytest.importorskip("torch")
     members = [Member(tmp_path, suffix, LARGE, gpu) for suffix in FORMATS]
     check_sharing(members, DeviceInputs(CudaContext(), [members[0].x]), members[0].x)
+
+
+def test_table_on_the_heap_leaves_its_neighbors_copyable(gpu: Device) -> None:
+    check_heap_neighbor()
 
 
 def test_members_run_concurrently_in_one_process(gpu: Device, tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ torch is imported only when a member needs it, because the process must be bound
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -16,8 +17,8 @@ from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.config import IN_FLIGHT, Device, RuntimeConfig
 from ensemble_runtime.models.backends.checks import warm_up
-from ensemble_runtime.models.devices.cuda import CudaContext
-from ensemble_runtime.models.engines.batch_adapter import BatchAdapter, FusedSums, Rows
+from ensemble_runtime.models.devices.cuda import CudaContext, DeviceBuffer, MemoryCopy
+from ensemble_runtime.models.engines.batch_adapter import BatchAdapter, FusedSums, Rows, allocate_shared_table
 from ensemble_runtime.models.engines.cuda.executor import BatchExecutor
 from ensemble_runtime.models.engines.cuda.fused import GpuFusedModel
 from ensemble_runtime.models.engines.cuda.memory import DeviceInputs
@@ -79,7 +80,8 @@ class Member:
             }
         )
         (self.member,), self.inputs, self.outputs = config.members, config.inputs, config.outputs
-        self.x = np.random.default_rng(1).integers(0, 255, (ROWS, 1, 8, width)).astype(np.uint8)
+        self.x = allocate_shared_table(self.inputs[0], ROWS)
+        self.x[...] = np.random.default_rng(1).integers(0, 255, self.x.shape)
         session = onnxruntime.InferenceSession(str(plain), providers=["CPUExecutionProvider"])
         self.expected = session.run(None, {"x": self.x.astype(np.float32)})[0]
         self.path, self.device = path, device
@@ -173,6 +175,17 @@ def check_group(gpu_group: GpuGroup, executor: BatchExecutor) -> None:
     gpu_group.check([4, 5])
     executor.begin([8, 9, 21], request_ids([8, 9, 21], 1000), individually=False)()()
     gpu_group.check_mean([8, 9, 21])
+
+
+def check_heap_neighbor() -> None:
+    """Check that an array can be uploaded although it begins in the last page of a table on the heap."""
+    cuda = CudaContext()
+    table, neighbor = np.split(np.zeros((2, 3 * mmap.PAGESIZE + 1), np.uint8), 2)
+    uploads = DeviceInputs(cuda, [table])
+    uploads.allocate()
+    buffer = DeviceBuffer(cuda, neighbor.nbytes)
+    uploads.stream.upload(MemoryCopy(buffer.address, neighbor.ctypes.data, neighbor.nbytes))
+    uploads.stream.synchronize()
 
 
 def save_onnx(path: Path, kernel: np.ndarray, matrix: np.ndarray) -> Path:

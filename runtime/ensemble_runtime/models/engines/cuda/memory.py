@@ -55,9 +55,13 @@ class PinnedRows:
 
 
 def pin_arrays(cuda: CudaContext, arrays: Sequence[Array]) -> list[PinnedMemory]:
-    """Pin the pages of arrays while the returned objects live. Overlaps are merged: no page can be pinned twice."""
+    """Pin the pages of arrays while the returned objects live. Overlaps are merged: no page can be pinned twice.
+
+    Arrays on the heap stay pageable. They share their first and last page with other objects, and the driver rejects
+    any copy of an object that is pinned only in part.
+    """
     spans: list[tuple[int, int]] = []
-    for begin, end in sorted(_page_range(array) for array in arrays if array.size):
+    for begin, end in sorted(_page_range(array) for array in arrays if array.size and _is_mapped(array)):
         if spans and begin < spans[-1][1]:
             begin, end = spans[-1][0], max(end, spans.pop()[1])
         spans.append((begin, end))
@@ -66,6 +70,13 @@ def pin_arrays(cuda: CudaContext, arrays: Sequence[Array]) -> list[PinnedMemory]
     except (CudaError, OutOfMemoryError) as error:
         logger.warning("cannot pin shared memory, so inputs are copied to the GPU through a staging buffer: %s", error)
         return []
+
+
+def _is_mapped(array: Array) -> bool:
+    owner: object = array
+    while isinstance(owner, np.ndarray | memoryview):
+        owner = owner.base if isinstance(owner, np.ndarray) else owner.obj
+    return isinstance(owner, mmap.mmap)
 
 
 def _page_range(array: Array) -> tuple[int, int]:
