@@ -22,7 +22,7 @@ from ensemble_runtime.commands.messages.partition import (
 )
 from ensemble_runtime.commands.messages.profiling import PartitionRequest
 from ensemble_runtime.commands.profiling.peak_memory import PartitionedCell, PeakMemory, measure_peak_memory
-from ensemble_runtime.commands.profiling.processes import read_free_bytes
+from ensemble_runtime.commands.profiling.processes import GpuMemoryMeter, read_free_bytes
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -85,11 +85,11 @@ def report_partitions(
         raise ModelInvalidError(f"{found.path.name}: cannot be read as ONNX: {summarize_error(error)}") from error
     real = request.devices[1:] if request.simulated else request.devices
     gpu = next((device for device in real if device.kind is DeviceKind.GPU), None)
-    before = 0
+    meter = None
     if gpu is not None:
         bind(gpu)
         release_cores(gpu, request.devices[1])
-        before = read_free_bytes(gpu)
+        meter = GpuMemoryMeter(gpu).begin()
     if request.devices[1].kind is not DeviceKind.CPU:
         raise ManifestError(f"{request.devices[1].name}: the second device must be a CPU set")
     costs = CostModel(request.devices, request.simulated)
@@ -105,7 +105,7 @@ def report_partitions(
             logger.warning("%s rows: %s; larger batches are not measured", rows, error)
             return
         # With all sessions closed, the memory still in use is the per-process CUDA context.
-        fixed = max(0, before - read_free_bytes(gpu)) if gpu is not None else 0
+        fixed = meter.peak_bytes() if meter is not None else 0
         seconds, schedule, uses_second_device = _predict_serving(planned, wanted, ran, threads)
         record: PartitionReport = {
             "digest": found.sha256,

@@ -15,6 +15,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 enum { SUCCESS = 0, INVALID_ARGUMENT = 2, NOT_SUPPORTED = 3, NOT_FOUND = 6, INSUFFICIENT_SIZE = 7 };
 
@@ -25,6 +26,7 @@ struct device {
 
 struct memory { unsigned long long total, free_, used; };
 struct memory_v2 { unsigned version; unsigned long long total, reserved, free_, used; };
+struct process { unsigned pid; unsigned long long used; unsigned gpu_instance, compute_instance; };
 struct pci { char legacy[16]; unsigned domain, bus, device, id, subsystem; char bus_id[32]; };
 
 #define MIB (1ULL << 20)
@@ -99,6 +101,12 @@ int nvmlDeviceGetHandleByIndex_v2(unsigned index, struct device **device) {
     *device = count ? &chosen[index] : &gpus[index];
     return SUCCESS;
 }
+int nvmlDeviceGetHandleByUUID(const char *uuid, struct device **device) {
+    MAY_FAIL();
+    for (unsigned index = 0; nvmlDeviceGetHandleByIndex_v2(index, device) == SUCCESS; index++)
+        if (!strcmp((*device)->uuid, uuid)) return SUCCESS;
+    return NOT_FOUND;
+}
 /* torch asks for the GPU that it computes on, where memory is short; that has no bus. */
 int nvmlDeviceGetHandleByPciBusId_v2(const char *bus, struct device **device) {
     (void)bus;
@@ -134,12 +142,16 @@ int nvmlDeviceGetComputeMode(struct device *device, unsigned *mode) {
     *mode = stated && device == &gpus[0] ? (unsigned)atoi(stated) : 0;
     return SUCCESS;
 }
-int nvmlDeviceGetComputeRunningProcesses_v3(struct device *device, unsigned *count, void *processes) {
+/* This process has another ID than in its own namespace, as in a container. */
+int nvmlDeviceGetComputeRunningProcesses_v3(struct device *device, unsigned *count, struct process *processes) {
     MAY_FAIL_ON(device);
     const char *used = getenv("STUB_NVML_USED");
-    unsigned there = used && !strcmp(used, "1") && device == &gpus[0];
-    if (processes) memset(processes, 0, there * 24);
+    struct process listed[2];
+    unsigned there = 0;
+    if (used && !strcmp(used, "1") && device == &gpus[0]) listed[there++] = (struct process){0};
+    if (stub_held && stub_held()) listed[there++] = (struct process){.pid = getpid() + 1, .used = stub_held()};
     int fits = *count >= there;
+    if (processes && fits) memcpy(processes, listed, there * sizeof *listed);
     *count = there;
     return fits ? SUCCESS : INSUFFICIENT_SIZE;
 }

@@ -15,6 +15,7 @@ from pathlib import Path
 from ensemble_runtime.commands.profiling.processes import (
     GpuMemoryMeter,
     MeasuringProcess,
+    find_nvml_pid,
     import_libraries,
 )
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
@@ -84,7 +85,9 @@ def _measure_load(cell: PartitionedCell) -> PeakMemory:
     process = MeasuringProcess(cell.member, first, _load_and_predict, cell, can_fork=False)
     activity = f"loading its partition with {cell.devices[1].name}"
     try:
-        before = process.receive(activity)
+        before, nvml_pid = process.receive(activity)
+        if meter is not None:
+            meter.pid = nvml_pid
         peak, gpu_bytes = _poll_peak(process.child.pipe, process.child.pid, meter)
         process.receive(activity)
         peak -= before
@@ -138,7 +141,10 @@ def _load_and_predict(pipe: Connection, cell: PartitionedCell) -> None:
     name, first = cell.member.name, cell.devices[0]
     left = release_cores(first, cell.devices[1])
     import_libraries(cell.member)
-    pipe.send(0 if first.kind is DeviceKind.GPU else read_process_memory()["RssAnon"])
+    if first.kind is DeviceKind.GPU:
+        pipe.send((0, find_nvml_pid(first)))
+    else:
+        pipe.send((read_process_memory()["RssAnon"], None))
     from ensemble_runtime.models.partition.partitioned_model import PartitionedModel, load_partitioned
 
     specs = cell.inputs, cell.outputs

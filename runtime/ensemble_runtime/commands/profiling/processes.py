@@ -328,7 +328,8 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
     # A small fused group keeps its members as the fallback, so it holds their weights twice.
     weights = total_model_bytes(path)
     fused_copy = weights if on_gpu and weights <= MAX_SMALL_GROUP_BYTES // 2 else 0
-    pipe.send(meter.peak_bytes())
+    loaded_bytes = meter.peak_bytes()
+    pipe.send(loaded_bytes)
     while True:
         size, measure, turns = pipe.recv()
         while loaded < turns:
@@ -336,7 +337,10 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
             loaded += 1
         if measure:
             found = {**costs(size), **traits, "engine": ",".join(cache.list_active())}
-            pipe.send({**found, "memoryBytes": meter.peak_bytes() + fused_copy, **meter.extra_fields()})
+            memory_bytes = meter.peak_bytes()
+            if on_gpu and subject.is_quick:  # a cell's CUDA graphs need as much working memory as the model itself
+                memory_bytes += max(0, memory_bytes - loaded_bytes)
+            pipe.send({**found, "memoryBytes": memory_bytes + fused_copy, **meter.extra_fields()})
             continue
         compute = rows.batch(size)
         pipe.send(size)
@@ -396,7 +400,8 @@ def _batch_timer(
     is_uneven = any(spec.text or not spec.fixed for spec in subject.inputs) and bool(subject.rows)
     limit = (QUICK_SECONDS if subject.is_quick else MAX_SECONDS) * (2 if is_uneven else 1)
     mean = partial(_mean_seconds, min_runs=MIN_UNEVEN_RUNS if is_uneven else MIN_RUNS, max_seconds=limit)
-    if device.kind is DeviceKind.GPU:
+    # Capturing and verifying the CUDA graphs of a cell for each batch size would take most of a first start.
+    if device.kind is DeviceKind.GPU and not subject.is_quick:
         from ensemble_runtime.commands.profiling.gpu import GpuProfiler  # lazy: needs the CUDA driver
 
         profiler = GpuProfiler(subject.member, rows.adapter.model, subject.inputs, subject.outputs, cache, subject.rows)
@@ -430,25 +435,37 @@ class _CpuMemoryMeter:
 
 
 class GpuMemoryMeter:
-    """Measures the drop in a GPU's free memory, including what the allocators of torch and ONNX Runtime cache."""
+    """Measures the growth of a process's GPU memory, including what the allocators of torch and ONNX Runtime cache.
+
+    Where NVML does not report the process, it measures the drop in free memory, which other programs disturb.
+    """
 
     def __init__(self, device: Device) -> None:
+        from ensemble_runtime.models.devices import nvidia  # NVML bindings are optional
+
         self._device = device
-        self._before = read_free_bytes(self._device)
+        self._read_process_bytes = partial(nvidia.read_process_bytes, str(device.uuid))
+        self._free_before = read_free_bytes(device)
+        self._used_before = self._read_process_bytes()
+        self._shared_bytes = 0
         self._context = 0
+        self.pid: int | None = None
+        """NVML's ID of the measured process."""
 
     def begin(self, shared_bytes: int = 0) -> Self:
         """Create this process's CUDA context, and record its size with `shared_bytes` that a GPU's members share."""
-        from ensemble_runtime.models.devices.cuda import CudaContext  # lazy: needs the CUDA driver
-
-        CudaContext()
-        self._before += shared_bytes
+        self.pid = find_nvml_pid(self._device)
+        self._shared_bytes = shared_bytes
         self._context = self.peak_bytes()
         return self
 
     def peak_bytes(self) -> int:
-        """Return the drop in free memory since the meter was created."""
-        return max(0, self._before - read_free_bytes(self._device))
+        """Return the growth since the meter was created."""
+        if self.pid is None:
+            growth = self._free_before - read_free_bytes(self._device)
+        else:
+            growth = self._read_process_bytes().get(self.pid, 0) - self._used_before.get(self.pid, 0)
+        return max(0, growth + self._shared_bytes)
 
     def extra_fields(self) -> dict[str, int]:
         """Return the other memory fields of a record: no baseline, and the size of the CUDA context."""
@@ -460,6 +477,13 @@ def read_free_bytes(gpu: Device) -> int:
     from ensemble_runtime.models.devices import nvidia  # NVML bindings are optional
 
     return nvidia.find_gpu(str(gpu.uuid)).free_bytes
+
+
+def find_nvml_pid(gpu: Device) -> int | None:
+    """Create this process's CUDA context, and return the value for `GpuMemoryMeter.pid`."""
+    from ensemble_runtime.models.devices import nvidia  # NVML bindings are optional
+
+    return nvidia.find_own_pid(str(gpu.uuid))
 
 
 def import_libraries(member: Member) -> None:

@@ -8,12 +8,11 @@ take turns once its memory has been measured.
 
 Other programs can disturb a machine for a while. Sizes are therefore sampled in several rounds, so that a disturbance
 affects one sample of a size, and the median is reported. Sizes whose samples vary are sampled more often. A quick
-profile, for a provisional plan, takes one short sample of each size instead.
+profile, for a provisional plan, takes one short sample of each size instead, and on a GPU it captures no CUDA graphs.
 
 Memory is what a cell adds to a process that has imported its libraries: weights and working memory, or the peak during
 loading if that is higher. On CPU it is the anonymous memory above the baseline that cells are forked from. On a GPU it
-is the drop in free device memory, including the CUDA context that the cells of a process share, and it is valid only if
-nothing else uses the device meanwhile.
+is the process's device memory, including the CUDA context that the cells of a process share; see `GpuMemoryMeter`.
 """
 
 from __future__ import annotations

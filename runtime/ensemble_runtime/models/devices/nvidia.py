@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -15,12 +16,14 @@ import pynvml
 
 from ensemble_runtime.config.base import device_type
 from ensemble_runtime.config.capacity.gpu_support import GpuPlatform
-from ensemble_runtime.errors import DeviceUnavailableError
+from ensemble_runtime.errors import DeviceUnavailableError, OutOfMemoryError
 from ensemble_runtime.models.devices import resources
 
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 _UUID_PREFIXES = ("GPU-", "MIG-")
 _INDEX = re.compile(r"\+?\d+")
+_ALLOCATION_BYTES = 2 * 2**20
+"""The driver rounds allocations up to a multiple of this."""
 
 
 def parse_visible_devices(wanted: str, gpus: Sequence[Sequence[str]]) -> list[str]:
@@ -148,6 +151,35 @@ def find_gpu(uuid: str) -> Gpu:
     raise DeviceUnavailableError(
         f"GPU {uuid} is not on this machine; found {format_gpus(found)}; plan again, or give the container this GPU"
     )
+
+
+def read_process_bytes(uuid: str) -> dict[int, int]:
+    """Return the memory that each process uses on a device, by NVML's process ID, if NVML reports it."""
+    used_bytes = Counter[int]()
+    with _nvml(), suppress(pynvml.NVMLError):
+        for process in pynvml.nvmlDeviceGetComputeRunningProcesses(pynvml.nvmlDeviceGetHandleByUUID(uuid)):
+            used_bytes[process.pid] += process.usedGpuMemory or 0
+    return dict(used_bytes)
+
+
+def find_own_pid(uuid: str) -> int | None:
+    """Create this process's CUDA context, and return the ID under which NVML reports its memory, if it does.
+
+    In a container, NVML may use the host's IDs. The process is therefore recognized by a buffer that it frees.
+    """
+    from ensemble_runtime.models.devices.cuda import CudaContext, DeviceBuffer  # lazy: needs the CUDA driver
+
+    cuda = CudaContext()
+    size = _ALLOCATION_BYTES * (4 + os.getpid() % 16)  # differs between processes that start together
+    try:
+        buffer = DeviceBuffer(cuda, size)
+    except OutOfMemoryError:
+        return None
+    before = read_process_bytes(uuid)
+    del buffer
+    after = read_process_bytes(uuid)
+    pids = [pid for pid, used_bytes in before.items() if used_bytes - after.get(pid, 0) == size]
+    return pids[0] if len(pids) == 1 else None
 
 
 def format_gpus(found: Sequence[Gpu]) -> str:

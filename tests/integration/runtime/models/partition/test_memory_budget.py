@@ -20,6 +20,7 @@ import pytest
 from ensemble_runtime.commands import partition as report
 from ensemble_runtime.commands.messages.profiling import PartitionRequest
 from ensemble_runtime.commands.partition import report_partitions
+from ensemble_runtime.commands.profiling import processes
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -95,7 +96,8 @@ def test_model_larger_than_gpu_is_measured_planned_and_served(
     gpu.limit(size)
     small, core = devices[0].model_copy(update={"memory_bytes": size}), devices[1]
     monkeypatch.setattr(report, "bind", lambda _: "")
-    monkeypatch.setattr(report, "read_free_bytes", lambda _: size)
+    for module in (report, processes):
+        monkeypatch.setattr(module, "read_free_bytes", lambda _: size)
     loadable = member_of(recurrent_models, tmp_path, wanted)
     request = PartitionRequest(member=loadable[0], batch_sizes=(ROWS,), inputs=loadable[2], devices=(small, core))
     (record,) = report_partitions(request, tmp_path)
