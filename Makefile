@@ -152,7 +152,7 @@ test-full-image: image-venv ## Build the large images, with torch and with nnU-N
 	$(IMAGE_ENCLOSED) $(IMAGE_PYTEST) tests/cluster/machines/slow_nnunet_image.py
 
 test-gpu: $(GPU_READY) ## Run the tests that need a GPU; changes .venv: onnxruntime-gpu replaces onnxruntime
-	$(PYTEST) tests/gpu
+	$(PYTEST) tests/gpu --numprocesses logical --maxprocesses 8 --durations 10
 
 announce:
 	@$(PYTHON) tests/support/testbed/enclosure.py --announce
@@ -326,7 +326,7 @@ bench-partition: $(DEV_READY) ## Recurrent models on two cores against one, and 
 	$(BIN)/python -m benchmarks.partition.partition $(ARGS)
 	$(BIN)/python -m benchmarks.partition.partition_wide $(ARGS)
 
-bench-papers: | $(BIN)/uv ## Both papers' experiments on every visible GPU, in one report (ARGS=--rehearse needs no GPU)
+bench-papers: | $(BIN)/uv ## Both papers' experiments on every visible GPU, in one report (ARGS=--short takes 8 minutes; --rehearse needs no GPU)
 	$(BIN)/python -m benchmarks.papers.install --uv $(BIN)/uv $(ARGS)
 	build/papers/venv/bin/python -m benchmarks.papers.run $(ARGS)
 

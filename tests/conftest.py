@@ -127,6 +127,8 @@ class SerialGroupScheduling(LoadScopeScheduling):
 
     def _split_scope(self, nodeid: str) -> str:
         file = nodeid.split("::", 1)[0]
+        if file.startswith("tests/gpu/"):  # a few files, whose tests share nothing expensive
+            return nodeid
         if INSTALLATION_TESTS.match(file):
             return INSTALLATION_TESTS.pattern
         return next((group for group in SERIAL_GROUPS if file.startswith(group)), file)

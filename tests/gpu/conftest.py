@@ -1,14 +1,17 @@
 """Tests on a real GPU (`make test-gpu`).
 
-They are not collected without a GPU that ONNX Runtime can use, or under xdist.
+They are not collected without a GPU that ONNX Runtime can use, or by xdist workers that also run other tests. Most of
+their time is spent on a CPU, in imports and in opening sessions, so several workers share the GPU.
 
 This process is bound to the first GPU. TF32 is disabled as far as NVIDIA's libraries honor `NVIDIA_TF32_OVERRIDE`, so
-that GPU outputs can be compared with CPU outputs. Tests that read the free memory need exclusive use of the GPU.
+that GPU outputs can be compared with CPU outputs. No test needs exclusive use of the GPU.
 """
 
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
@@ -34,10 +37,23 @@ from ensemble_runtime.models.devices.binding import bind
 from ensemble_runtime.models.devices.discovery import discover
 
 _ABLE = "CUDAExecutionProvider" in onnxruntime.get_available_providers() and nvidia.gpus()
-collect_ignore_glob = [] if _ABLE and "PYTEST_XDIST_WORKER" not in os.environ else ["test_*.py"]
+_WORKER = os.environ.get("PYTEST_XDIST_WORKER")
+_FOLDER = Path(__file__).parent
 
 Case = tuple[Member, Path, tuple[TensorSpec, ...], tuple[TensorSpec, ...]]
 """The leading arguments of `load_member` and similar functions."""
+
+
+def pytest_ignore_collect(config: pytest.Config) -> bool | None:
+    """A worker must be bound to the GPU before it imports torch, which other tests do when they are collected."""
+    paths = [(config.invocation_params.dir / argument).resolve() for argument in config.args]
+    has_other_tests = not all(path.is_relative_to(_FOLDER.resolve()) for path in paths)
+    return True if not _ABLE or (_WORKER and has_other_tests) else None
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Start with the longest tests, so that all workers end together."""
+    items.sort(key=lambda item: item.path != _FOLDER / "test_serving.py")
 
 
 @pytest.fixture(scope="session")
@@ -51,9 +67,22 @@ def gpu() -> Device:
 
 @pytest.fixture(scope="session")
 def core() -> Device:
-    """One core, the last of this process."""
-    last = max(os.sched_getaffinity(0))
-    return Device(name=f"core-{last}", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**32, cores=(last,))
+    """One core, and another one for each worker: a partition busy-waits on it."""
+    cores = sorted(os.sched_getaffinity(0), reverse=True)
+    worker = int(_WORKER.removeprefix("gw")) if _WORKER else 0
+    number = cores[worker % len(cores)]
+    return Device(name=f"core-{number}", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**32, cores=(number,))
+
+
+@pytest.fixture(scope="session")
+def nvml_pid(gpu: Device) -> int:
+    """NVML's ID of this process. A sandbox may report no process, or all under one ID, which skips the test."""
+    code = f"from {nvidia.__name__} import find_own_pid; print(find_own_pid('{gpu.uuid}'))"
+    other_pid = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=100).strip()
+    pid = nvidia.find_own_pid(str(gpu.uuid))
+    if pid is None or other_pid in ("None", str(pid)):
+        pytest.skip("NVML does not report the memory of each process here")
+    return pid
 
 
 @pytest.fixture(scope="session")

@@ -111,18 +111,33 @@ def test_unknown_gpu_error_lists_available_gpus(gpu: Device) -> None:
         nvidia.find_gpu("GPU-00000000-0000-0000-0000-000000000000")
 
 
+def profile_sizes(case: Any, gpu: Device, folder: Path, *, quick: bool) -> dict[int, Any]:
+    """Return the final record of each batch size."""
+    member, _, inputs, outputs = case
+    request = ProfileRequest(
+        members=(member,), inputs=inputs, outputs=outputs, devices=(gpu,), batch_sizes=(1, 8, 64), quick=quick
+    )
+    return {record["batchSize"]: record for record in profile(request, folder / "cache") if "seconds" in record}
+
+
 def test_a_member_is_profiled(gpu: Device, case: Callable[..., Any], tmp_path: Path) -> None:
-    member, _, inputs, outputs = case(hidden=256)
-    request = ProfileRequest(members=(member,), inputs=inputs, outputs=outputs, devices=(gpu,), batch_sizes=(1, 8, 64))
-    records = [record for record in profile(request, tmp_path / "cache") if "seconds" in record]
-    settled = {record["batchSize"]: record for record in records}
-    assert sorted(settled) == [1, 8, 64]
+    records = profile_sizes(case(hidden=256), gpu, tmp_path, quick=False)
+    assert sorted(records) == [1, 8, 64]
+    assert all(0 < record["seconds"] < 1 for record in records.values())
+    assert records[64]["seconds"] < 64 * records[1]["seconds"]
+
+
+@pytest.mark.usefixtures("nvml_pid")
+@pytest.mark.parametrize("quick", [False, True], ids=["full", "quick"])
+def test_profile_has_the_memory_of_its_process(
+    gpu: Device, case: Callable[..., Any], tmp_path: Path, quick: bool
+) -> None:
+    records = profile_sizes(case(hidden=256), gpu, tmp_path, quick=quick)
+    assert records
     weights = 2 * 4 * (8 * 256 * 256 + 8 * 256)
-    for record in settled.values():
-        assert 0 < record["seconds"] < 1
+    for record in records.values():
         assert weights < record["memoryBytes"] < 4 * 2**30, "the context counts"
         assert 2**26 < record["contextBytes"] < record["memoryBytes"]
-    assert settled[64]["seconds"] < 64 * settled[1]["seconds"]
 
 
 TORCH = """

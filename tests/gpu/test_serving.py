@@ -77,12 +77,26 @@ def test_gpu_worker_serves_and_restarts(serve: Serve, case: Callable[..., Any], 
     shape = made[2][0].shape
     whole = onnxruntime.InferenceSession(str(made[1]), providers=["CPUExecutionProvider"])
     part = gpu.model_copy(update={"memory_bytes": 8 * 2**30})
-    before = nvidia.find_gpu(str(gpu.uuid)).free_bytes
     server = serve(config(made, [part], [{"device": gpu.name, "member": "stack", "batchSize": 4}]))
     check(server, whole, shape)
-    assert before - nvidia.find_gpu(str(gpu.uuid)).free_bytes > 64 * 2**20
     check_restart(server, gpu, whole, shape)
-    server.until(lambda: before - nvidia.find_gpu(str(gpu.uuid)).free_bytes < 64 * 2**20)
+
+
+def test_only_the_worker_holds_gpu_memory_until_it_exits(
+    serve: Serve, case: Callable[..., Any], gpu: Device, nvml_pid: int
+) -> None:
+    if nvml_pid != os.getpid():
+        pytest.skip("NVML reports the process IDs of another namespace")
+    part = gpu.model_copy(update={"memory_bytes": 8 * 2**30})
+    server = serve(config(case(hidden=128), [part], [{"device": gpu.name, "member": "stack", "batchSize": 4}]))
+    server.until(lambda: server.ready()[0])
+    worker = server.pid(f"stack@{gpu.name}")
+    used_bytes = nvidia.read_process_bytes(str(gpu.uuid))
+    assert used_bytes[worker] > 64 * 2**20
+    assert [process.pid for process in server.processes() if process.pid in used_bytes] == [worker]
+    server.process.send_signal(signal.SIGTERM)
+    assert server.process.wait(30) == 0
+    server.until(lambda: worker not in nvidia.read_process_bytes(str(gpu.uuid)))
 
 
 @pytest.mark.parametrize("objective", list(PartitionObjective))
