@@ -28,7 +28,7 @@ from ensemblectl.clients.gateway.server import discover_model
 from ensemblectl.running.local.planning import PlanningInput, prepare_planning
 from ensemblectl.running.local.serving import RuntimeProcess, describe_gateway_limit, local_runtime_config
 
-_NAME = "classifiers"
+NAME = "classifiers"
 _BATCHES_IN_FLIGHT = 4
 """For each cell. A GPU uploads, computes and downloads three batches at once, and one more waits."""
 
@@ -43,10 +43,16 @@ class Ensemble:
     reference: NDArray[np.float32]
     """The mean of the members' probabilities, from PyTorch on a CPU."""
 
+    def compare_response(self, response: bytes, rows: int) -> float:
+        """Return the difference of a binary response to a request with the first `rows` images."""
+        reference = self.reference[:rows]
+        outputs = np.frombuffer(response[-reference.nbytes :], np.float32).reshape(reference.shape)
+        return compute_difference(outputs, reference)
+
 
 def run(experiment: Experiment, members: int) -> None:
     """Measure the PyTorch loop, the baseline and the plan on each number of GPUs."""
-    ensemble = _write_ensemble(experiment, members)
+    ensemble = write_ensemble(experiment, members)
     counts = list_gpu_counts(len(experiment.gpus))
     with experiment.attempt(format_gpu_count(1), PYTORCH_LOOP):
         _measure_loops(experiment, ensemble, counts)
@@ -55,8 +61,9 @@ def run(experiment: Experiment, members: int) -> None:
             _measure_plans(experiment, ensemble, count)
 
 
-def _write_ensemble(experiment: Experiment, members: int) -> Ensemble:
-    folder = experiment.folder / _NAME
+def write_ensemble(experiment: Experiment, members: int) -> Ensemble:
+    """Write the files that no earlier part has written."""
+    folder = experiment.folder / NAME
     folder.mkdir(exist_ok=True)
     architectures = experiment.scale.classifiers[:members]
     pytorch_loop.write_members(folder, architectures, experiment.scale)
@@ -69,7 +76,7 @@ def _measure_loops(experiment: Experiment, ensemble: Ensemble, counts: Sequence[
     with start_gpu_processes(experiment.gpus) as processes:
         call_in_each(processes, pytorch_loop.load_members, ensemble.folder, ensemble.architectures)
         batch_sizes = call_in_each(processes, pytorch_loop.find_best_batch_size, ensemble.images, scale)
-        outputs = call_in_each(processes, pytorch_loop.predict, ensemble.images)
+        outputs = call_in_each(processes, pytorch_loop.predict, ensemble.images, len(ensemble.images))
         for count in counts:
             rates = [
                 process.submit(pytorch_loop.measure_rate, ensemble.images, batch_size, scale.seconds)
@@ -80,14 +87,14 @@ def _measure_loops(experiment: Experiment, ensemble: Ensemble, counts: Sequence[
                 PYTORCH_LOOP,
                 measured=sum(rate.result() for rate in rates),
                 difference=max(compute_difference(output, ensemble.reference) for output in outputs[:count]),
-                details={"batch sizes": _format_set(batch_sizes[:count])},
+                details={"batch sizes": format_set(batch_sizes[:count])},
             )
             experiment.record(measurement)
 
 
 def _measure_plans(experiment: Experiment, ensemble: Ensemble, gpus: int) -> None:
     case = format_gpu_count(gpus)
-    prepared = prepare_planning(_write_manifest(experiment, ensemble, gpus), [])
+    prepared = prepare_planning(write_manifest(ensemble, gpus, experiment.scale.batch_sizes), [])
     if len(prepared.devices) != gpus:
         raise RuntimeError(f"usable GPUs: got {len(prepared.devices)}, expected {gpus}")
     plan = make_plan(prepared.problem)
@@ -117,20 +124,23 @@ def plan_baseline(problem: Problem) -> Plan:
     return given_plan(unfused, cells)
 
 
-def _write_manifest(experiment: Experiment, ensemble: Ensemble, gpus: int) -> Path:
+def write_manifest(ensemble: Ensemble, gpus: int, batch_sizes: Sequence[int] = ()) -> Path:
+    """Write the manifest. Without `batch_sizes`, it has no setting that affects the speed."""
+    member_settings = {"batchSizes": batch_sizes} if batch_sizes else {}
     members = []
     for architecture in ensemble.architectures:
         model = {"uri": (ensemble.folder / f"{architecture}.onnx").as_uri(), "format": "ONNX"}
         name = architecture.replace("_", "-")
-        members.append({"name": name, "model": model, "batchSizes": experiment.scale.batch_sizes})
+        members.append({"name": name, "model": model, **member_settings})
     spec = {
         "inputs": [{"name": "x", "datatype": "UINT8", "shape": ensemble.images.shape[1:]}],
         "outputs": [{"name": "y", "datatype": "FP32", "shape": [CLASSES]}],
         "members": members,
         "devices": {"kinds": ["GPU"], "max": gpus},
-        "objective": {"requestRows": len(ensemble.images)},
     }
-    document = {"apiVersion": API_VERSION, "kind": "InferenceEnsemble", "metadata": {"name": _NAME}, "spec": spec}
+    if batch_sizes:
+        spec["objective"] = {"requestRows": len(ensemble.images)}
+    document = {"apiVersion": API_VERSION, "kind": "InferenceEnsemble", "metadata": {"name": NAME}, "spec": spec}
     manifest = ensemble.folder / "ensemble.yaml"
     manifest.write_text(json.dumps(document))
     return manifest
@@ -145,21 +155,19 @@ def _serve(
     config = local_runtime_config(prepared, plan, Listen(host="127.0.0.1", port=free_port()))
     with RuntimeProcess(config, log_level="INFO") as runtime:  # the log then has the results of autotuning
         runtime.wait_until_ready(quiet=True)
-        target = infer(runtime.url, _NAME, ensemble.images, "UINT8")
+        target = infer(runtime.url, NAME, ensemble.images, "UINT8")
         clients = _count_clients(plan, request_rows, discover_model(runtime.url).max_rows)
         request_rate = measure_request_rate([target], clients, seconds, warm_up_seconds=seconds / 2)
         response = ask(target, 60)
         cells = runtime.read_statistics()["cells"]
 
-    reference = ensemble.reference
-    outputs = np.frombuffer(response[-reference.nbytes :], np.float32).reshape(reference.shape)
     details = {
-        "batch sizes": _format_set([batch_size for _, _, batch_size in plan.cells]),
+        "batch sizes": format_set([batch_size for _, _, batch_size in plan.cells]),
         "cells": str(len(plan.cells)),
-        "engines": _format_set([engine for cell in cells for engine in cell["engines"]]),
+        "engines": format_set([engine for cell in cells for engine in cell["engines"]]),
         "notes": describe_gateway_limit(prepared, plan) or "",
     }
-    difference = compute_difference(outputs, reference)
+    difference = ensemble.compare_response(response, request_rows)
     measured = request_rows * request_rate
     return replace(row, measured=measured, predicted=plan.rate, difference=difference, details=details)
 
@@ -171,5 +179,5 @@ def _count_clients(plan: Plan, request_rows: int, queue_rows: int) -> int:
     return min(needed, queue_rows // request_rows)
 
 
-def _format_set(values: Sequence[int] | Sequence[str]) -> str:
+def format_set(values: Sequence[int] | Sequence[str]) -> str:
     return ", ".join(map(str, sorted(set(values))))

@@ -50,6 +50,7 @@ FULL_SCALE = Scale(
     recurrent_models=10,
     seconds=10.0,
 )  # fmt: skip
+SHORT_SCALE = replace(FULL_SCALE, batch_sizes=(128,), recurrent_models=3, seconds=4.0)
 REHEARSAL_SCALE = Scale(
     classifiers=tuple(f"tiny{width}" for width in range(15, 3, -1)),
     fold_architecture="tiny4",
@@ -109,8 +110,8 @@ class Experiment:
 
 
 def read_measurements(results: Path) -> list[Measurement]:
-    """Return what a part has recorded."""
-    lines = results.read_text().splitlines() if results.exists() else []
+    """Return what a part has recorded, without a line that it is still writing."""
+    lines = results.read_text().split("\n")[:-1] if results.exists() else []
     return [Measurement(**json.loads(line)) for line in lines]
 
 

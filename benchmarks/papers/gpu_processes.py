@@ -8,7 +8,10 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, contextmanager
+from statistics import median
 from typing import Any
+
+_MIN_CALLS = 5
 
 
 @contextmanager
@@ -38,3 +41,15 @@ def measure_call_rate(function: Callable[[], object], seconds: float) -> float:
         function()
         calls += 1
     return calls / (time.perf_counter() - start)
+
+
+def measure_call_latency(function: Callable[[], object], seconds: float) -> float:
+    """Return the median seconds of a call in a loop. The first call is not timed, because it selects kernels."""
+    function()
+    latencies: list[float] = []
+    end = time.perf_counter() + seconds
+    while len(latencies) < _MIN_CALLS or time.perf_counter() < end:
+        start = time.perf_counter()
+        function()
+        latencies.append(time.perf_counter() - start)
+    return median(latencies)

@@ -6,7 +6,7 @@ import importlib
 import pickle
 import signal
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from benchmarks.papers.experiment import Scale
@@ -14,6 +14,7 @@ from benchmarks.papers.experiment import Scale
 PYTORCH_LOOP = "PyTorch loop"
 BASELINE = "paper's baseline"
 PLAN = "our plan"
+PLAIN_UP = "plain up"
 GPU_ALONE = "GPU alone"
 CORE_ALONE = "core alone"
 LATENCY_PARTITION = "Latency partition"
@@ -21,6 +22,7 @@ MEMORY_PARTITION = "Memory partition"
 OWN_CODE = "its own code"
 SERVED = "saved and served"
 
+MANY_CLIENTS = 32
 MEMORY_SLOWDOWN = 1.5
 PROJECT_FOLDS = 3
 
@@ -49,14 +51,46 @@ def list_parts(scale: Scale, gpu_counts: int) -> list[Part]:
     return [*ensembles, _describe_recurrent(), _describe_project(scale)]
 
 
+def list_short_parts(scale: Scale) -> list[Part]:
+    """Return the parts of the short run. The longest is last, so that it gets the time that the others leave."""
+    return [_describe_plain_up(scale, 4), replace(_describe_recurrent(), minutes=2), _describe_plain_up(scale, 12)]
+
+
+def _describe_members(scale: Scale, members: int) -> str:
+    return (
+        f"The members are {', '.join(scale.classifiers[:members])}, with random weights, in FP32, on images of "
+        f"{scale.image_size} x {scale.image_size}. The PyTorch loop has one process with all members on each GPU, and "
+        "no server. It uses pinned memory, channels last, TF32 and cuDNN's autotuner, and the best of the batch sizes "
+        f"{', '.join(map(str, scale.batch_sizes))}. The reference for differences is PyTorch on a CPU."
+    )
+
+
+def _describe_plain_up(scale: Scale, members: int) -> Part:
+    method = (
+        f"{_describe_members(scale, members)} The command up serves them from ONNX files on one GPU, with the default "
+        "settings. Its first start includes the profiles of the members that no earlier part has served. A full load "
+        f"is one run of {scale.seconds:g} s, with up to {MANY_CLIENTS} HTTP clients on this machine that send "
+        f"{scale.request_rows} images at a time. One client sends single images, and its figure is the inverse of its "
+        "median latency."
+    )
+    return Part(
+        name=f"up-{members}",
+        module="benchmarks.papers.plain_up",
+        title=f"Pochelu et al.: {members} image classifiers after a plain up",
+        method=method,
+        unit="images/s",
+        variants=(PYTORCH_LOOP, PLAIN_UP),
+        baselines=(PYTORCH_LOOP,),
+        minutes=members,
+        arguments=(members,),
+    )
+
+
 def _describe_ensemble(scale: Scale, members: int, gpu_counts: int) -> Part:
     method = (
-        f"The members are {', '.join(scale.classifiers[:members])}, with random weights, in FP32, on images of "
-        f"{scale.image_size} x {scale.image_size}. The PyTorch loop has one process with all members on each GPU, at "
-        "its best batch size, and no server. The paper's baseline has one cell for each member, placed by worst-fit, "
+        f"{_describe_members(scale, members)} The paper's baseline has one cell for each member, placed by worst-fit, "
         "at its best batch size. The runtime serves it and our plan from ONNX files, to HTTP clients on this machine "
-        f"that send {scale.request_rows} images at a time. Each figure is one run of {scale.seconds:g} s. The "
-        "reference for differences is PyTorch on a CPU."
+        f"that send {scale.request_rows} images at a time. Each figure is one run of {scale.seconds:g} s."
     )
     return Part(
         name=f"ensemble-{members}",

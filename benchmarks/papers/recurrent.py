@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import gc
 import os
-import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from statistics import median
 
 import numpy as np
 import onnx
 from numpy.typing import NDArray
 
 from benchmarks.papers.experiment import Experiment, Measurement, compute_difference
+from benchmarks.papers.gpu_processes import measure_call_latency
 from benchmarks.papers.machine import uses_stub_driver
 from benchmarks.papers.parts import CORE_ALONE, GPU_ALONE, LATENCY_PARTITION, MEMORY_PARTITION, MEMORY_SLOWDOWN
 from benchmarks.partition.recurrent_models import CLASSES, branches, encoder_decoder, stacked
+from ensemble_runtime.commands.profiling.processes import GpuMemoryMeter
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -33,7 +34,6 @@ from ensemble_runtime.config import (
 from ensemble_runtime.models.backends.onnx.model import OnnxModel
 from ensemble_runtime.models.devices.binding import bind, release_cores
 from ensemble_runtime.models.devices.discovery import discover
-from ensemble_runtime.models.devices.nvidia import find_gpu
 from ensemble_runtime.models.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.models.partition.graph import parse_graph
 from ensemble_runtime.models.partition.planning import CostModel, PartitionPlan, choose_plan, measure_variants
@@ -43,17 +43,16 @@ from ensemble_runtime.models.partition.search import NoScheduleError
 MODELS: dict[str, Callable[[], onnx.ModelProto]] = {
     "GRU 2 x 64, 16 steps": lambda: stacked("GRU", 64, 2, 16),
     "LSTM 2 x 256": lambda: stacked("LSTM", 256, 2, 64),
+    "4 LSTM branches of 256": lambda: branches("LSTM", 256, 4, 64),
     "LSTM 2 x 256, 256 steps": lambda: stacked("LSTM", 256, 2, 256),
     "LSTM 8 x 256": lambda: stacked("LSTM", 256, 8, 64),
     "GRU 4 x 512": lambda: stacked("GRU", 512, 4, 64),
     "BiLSTM 2 x 512": lambda: stacked("LSTM", 512, 2, 64, both=True),
     "Seq2seq LSTM 2 x 256": lambda: encoder_decoder("LSTM", 256, 2, 64),
-    "4 LSTM branches of 256": lambda: branches("LSTM", 256, 4, 64),
     "LSTM 8 x 1024": lambda: stacked("LSTM", 1024, 8, 64),
     "LSTM 4 x 2048": lambda: stacked("LSTM", 2048, 4, 64),
 }
 """The names have the layers and the hidden units."""
-_MIN_RUNS = 5
 _MIB = 2**20
 
 
@@ -63,7 +62,7 @@ class Timing:
     """The median latency."""
     output: NDArray[np.generic]
     gpu_bytes: int
-    """The drop in the GPU's free memory since before the model was loaded."""
+    """The growth of the process's GPU memory since before the model was loaded."""
 
 
 def run(experiment: Experiment) -> None:
@@ -127,11 +126,11 @@ class Comparison:
         member = Member(name="model", model=ModelSource(uri=path.as_uri(), format=ModelFormat.ONNX))
         inputs = (TensorSpec(name="x", datatype=Datatype.FP32, shape=self._row.shape[1:]),)
         outputs = (TensorSpec(name="y", datatype=Datatype.FP32, shape=(CLASSES,)),)
-        free_bytes = self._read_free_bytes()
+        meter = self._start_meter()
         affinity = os.sched_getaffinity(0)
         os.sched_setaffinity(0, device.cores or affinity)
         try:
-            return self._time(OnnxModel(member, path, inputs, outputs, device).predict, free_bytes)
+            return self._time(OnnxModel(member, path, inputs, outputs, device).predict, meter)
         finally:
             os.sched_setaffinity(0, affinity)
 
@@ -142,23 +141,18 @@ class Comparison:
 
     def _time_partition(self, plan: PartitionPlan) -> Timing:
         choice = plan.choice
-        free_bytes = self._read_free_bytes()
+        meter = self._start_meter()
         with closing(PartitionExecutor(choice.variant.graph, choice.placement, (self._gpu, self._core))) as executor:
-            return self._time(executor.compute, free_bytes)
+            return self._time(executor.compute, meter)
 
-    def _time(self, compute: Callable[..., Sequence[NDArray[np.generic]]], free_bytes: int) -> Timing:
+    def _time(self, compute: Callable[..., Sequence[NDArray[np.generic]]], meter: GpuMemoryMeter) -> Timing:
         output = compute([self._row])[0].copy()
-        latencies: list[float] = []
-        end = time.perf_counter() + self._experiment.scale.seconds / 5
-        while len(latencies) < _MIN_RUNS or time.perf_counter() < end:
-            start = time.perf_counter()
-            compute([self._row])
-            latencies.append(time.perf_counter() - start)
-        return Timing(1e3 * median(latencies), output, free_bytes - self._read_free_bytes())
+        seconds = measure_call_latency(partial(compute, [self._row]), self._experiment.scale.seconds / 5)
+        return Timing(1e3 * seconds, output, meter.peak_bytes())
 
-    def _read_free_bytes(self) -> int:
+    def _start_meter(self) -> GpuMemoryMeter:
         gc.collect()  # the sessions of the previous variant
-        return find_gpu(str(self._gpu.uuid)).free_bytes
+        return GpuMemoryMeter(self._gpu).begin()
 
     def _record(self, variant: str, timing: Timing, reference: Timing, plan: PartitionPlan | None = None) -> None:
         details = {"GPU MiB by NVML": f"{timing.gpu_bytes / _MIB:.0f}"}

@@ -21,13 +21,15 @@ def rehearse(folder: Path, *options: str) -> tuple[int, str]:
     return code, (folder / "rehearsal.html").read_text()
 
 
-@pytest.mark.parametrize(("part", "rows"), [("ensemble-4", 6), ("recurrent", 8), ("project", 2)])
+@pytest.mark.parametrize(("part", "rows"), [("ensemble-4", 6), ("recurrent", 8), ("project", 2), ("up-4", 5)])
 def test_part_reports_each_variant(tmp_path: Path, part: str, rows: int) -> None:
-    code, report = rehearse(tmp_path, "--parts", part, "--minutes", "14")
+    options = ["--short"] if part.startswith("up-") else []
+    code, report = rehearse(tmp_path, *options, "--parts", part, "--minutes", "14")
     assert code == 0, (tmp_path / f"rehearsal-{part}.log").read_text()[-5000:]
     assert "measures no GPU" in report.partition("<section>")[0]
     _, section, _ = re.findall(r"<section>.*?</section>", report, re.DOTALL)
     assert section.count('<th scope="row">') == rows
+    assert len((tmp_path / f"rehearsal-{part}.jsonl").read_text().splitlines()) == rows
     assert "<svg" in section
     assert not list(tmp_path.glob("scratch-*"))
 

@@ -108,7 +108,7 @@ def has_ended(pid: int) -> bool:
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("ending", "reason"), [("os._exit(3)", "exit code 3"), ("time.sleep(600)", "time limit")])
 def test_failed_part_keeps_its_results_and_leaves_no_process(
-    papers, experiment, part, tmp_path, monkeypatch, ending, reason
+    papers, experiment, part, tmp_path, monkeypatch, capsys, ending, reason
 ):
     (tmp_path / "failing_part.py").write_text(PART.format(ending=ending))
     environment = os.environ | {"PYTHONPATH": os.pathsep.join((str(tmp_path), str(ROOT), *sys.path))}
@@ -126,6 +126,7 @@ def test_failed_part_keeps_its_results_and_leaves_no_process(
     outcome = papers.runner.run_part(failing, experiment, environment, tmp_path / "log")
 
     assert reason in outcome.error
+    assert "1 GPU, our plan: 5 images/s" in capsys.readouterr().err
     (row,) = outcome.measurements
     deadline = time.monotonic() + 30
     while not has_ended(int(row.details["child"])):
