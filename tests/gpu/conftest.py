@@ -48,7 +48,8 @@ def pytest_ignore_collect(config: pytest.Config) -> bool | None:
     """A worker must be bound to the GPU before it imports torch, which other tests do when they are collected."""
     paths = [(config.invocation_params.dir / argument).resolve() for argument in config.args]
     has_other_tests = not all(path.is_relative_to(_FOLDER.resolve()) for path in paths)
-    return True if not _ABLE or (_WORKER and has_other_tests) else None
+    can_run = _ABLE and not (_WORKER and has_other_tests)
+    return None if can_run else True
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -61,7 +61,8 @@ def pin_arrays(cuda: CudaContext, arrays: Sequence[Array]) -> list[PinnedMemory]
     any copy of an object that is pinned only in part.
     """
     spans: list[tuple[int, int]] = []
-    for begin, end in sorted(_page_range(array) for array in arrays if array.size and _is_mapped(array)):
+    pinnable = [array for array in arrays if array.size and _is_mapped(array)]
+    for begin, end in sorted(map(_page_range, pinnable)):
         if spans and begin < spans[-1][1]:
             begin, end = spans[-1][0], max(end, spans.pop()[1])
         spans.append((begin, end))
