@@ -337,15 +337,19 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
             loaded += 1
         if measure:
             found = {**costs(size), **traits, "engine": ",".join(cache.list_active())}
-            memory_bytes = meter.peak_bytes()
-            if on_gpu and subject.is_quick:  # a cell's CUDA graphs need as much working memory as the model itself
-                memory_bytes += max(0, memory_bytes - loaded_bytes)
+            memory_bytes = _estimate_cell_bytes(subject, device, loaded_bytes, meter.peak_bytes())
             pipe.send({**found, "memoryBytes": memory_bytes + fused_copy, **meter.extra_fields()})
             continue
         compute = rows.batch(size)
         pipe.send(size)
         while not pipe.poll():
             compute()
+
+
+def _estimate_cell_bytes(subject: ProfiledMember, device: Device, loaded_bytes: int, peak_bytes: int) -> int:
+    """Add the CUDA graphs that a quick profile has not captured. They need the model's working memory once more."""
+    lacks_graphs = device.kind is DeviceKind.GPU and subject.is_quick
+    return peak_bytes + max(0, peak_bytes - loaded_bytes) if lacks_graphs else peak_bytes
 
 
 def _can_time_first_call(subject: ProfiledMember, path: Path, device: Device) -> bool:
