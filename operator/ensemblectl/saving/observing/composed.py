@@ -212,6 +212,8 @@ class _VariantRunner:
         try:
             with plain.watching(self._ledger.observe):
                 return plain.run_timed(sample, partial(_trace_member, plain, tracer)).results
+        except MemberEffectError:
+            raise  # the index is not the cause, and a further run would repeat the effect
         except SaveError:
             if not self._ledger.has_side_effects:
                 check_index_unneeded(plain, self._workspace.data, sample)
@@ -299,7 +301,11 @@ def _can_share_request(sample: Sample, layout: Record) -> bool:
 
 def _trace_member(plain: PlainEnsemble, tracer: CallTracer, model: LiveModel, arguments: Flat) -> Flat:
     output, seconds = tracer.call_model(model.name, partial(plain.predict, model, arguments))
-    if model.name in tracer.effects:
+    if model.name in tracer.logging_models:
+        note = f"member '{model.name}' {tracer.effects[model.name]}, which also gets the calls of checks and profiles"
+        if note not in plain.notes:
+            plain.notes.append(note)
+    elif model.name in tracer.effects:
         raise MemberEffectError(
             f"member '{model.name}' {tracer.effects[model.name]}, but a server calls its members on stored and "
             "synthetic rows; move that into a function, or save the whole ensemble as `predict`"

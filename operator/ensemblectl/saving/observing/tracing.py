@@ -79,6 +79,8 @@ class CallTracer:
         """By model, why some call of it cannot go to a member."""
         self.effects: dict[str, str] = {}
         """By model, a clause such as "starts a process"."""
+        self.logging_models: set[str] = set()
+        """Those whose only effect is a write to a log."""
         self._watches_models = watches_models
 
     def call_model(self, name: str, compute: Callable[[], _Output]) -> tuple[_Output, float]:
@@ -89,6 +91,8 @@ class CallTracer:
             output = compute()
         if watch.effect is not None:
             self.effects[name] = watch.effect
+        if watch.only_logs:
+            self.logging_models.add(name)
         return output, time.process_time() - started
 
 

@@ -21,6 +21,7 @@ _HOUSEKEEPING_MODULES = (
 )
 """These inspect the machine, compile, fill a cache of downloads, or manage a pool of processes."""
 # fmt: on
+_LOGGING_PACKAGES = frozenset(("logging", "loguru", "structlog"))
 
 AuditHandler = Callable[[str, tuple[Any, ...]], None]
 """Gets the name and the arguments of an event, in the thread that has caused it."""
@@ -67,6 +68,12 @@ def _is_part_of_save(frame: FrameType) -> bool:
 def is_import_frame(frame: FrameType) -> bool:
     """Return whether a frame is one of Python's import system."""
     return frame.f_code.co_filename.startswith("<frozen importlib")
+
+
+def is_logging_call() -> bool:
+    """Return whether the present event belongs to a logging library."""
+    packages = (str(frame.f_globals.get("__name__")).partition(".")[0] for frame in list_calling_frames())
+    return not _LOGGING_PACKAGES.isdisjoint(packages)
 
 
 def is_library_housekeeping() -> bool:

@@ -1,7 +1,7 @@
 """Observes whether the user's code writes or sends anything.
 
-Audit events show new files, connections and processes, in all threads. They do not show a write to a file or a
-connection that is already open, so a profile function also sees the calls of the running thread and of new ones.
+Audit events show new files, connections and processes, in all `related_threads`. They do not show a write to a file or
+a connection that is already open, so a profile function also sees the calls of the running thread and of new ones.
 A compiled library can do all of this unnoticed.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import socket
 import sqlite3
 import tempfile
@@ -23,9 +24,11 @@ from ensemble_runtime.programs.verification.clock import use_profile_function
 from ensemblectl.saving.packing.audit import (
     is_import_frame,
     is_library_housekeeping,
+    is_logging_call,
     list_calling_frames,
     receive_audit_events,
 )
+from ensemblectl.saving.running.related_threads import RelatedThreads
 
 WRITE_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_TRUNC | os.O_EXCL
 _SENDS = "sends data over a socket"
@@ -59,9 +62,13 @@ class SideEffectWatch:
     def __init__(self) -> None:
         self.effect: str | None = None
         """A phrase such as "starts a process"."""
+        self.only_logs = False
+        """Whether the effect is a write to a log, and there is no other."""
+        self._threads = RelatedThreads()
         self._temporary: set[Path] = set()
         """The files and folders from `tempfile`."""
         self._written: set[Path] = set()
+        self._logs: set[Path] = set()
         self._changes_before = 0
         """The rows that a SQLite connection had changed before its present statement."""
 
@@ -69,13 +76,19 @@ class SideEffectWatch:
     def observe(self) -> Iterator[None]:
         """Set `effect` if the block has one, even if it fails. A file that it removes again is none."""
         try:
-            with receive_audit_events(self._handle_event), use_profile_function(self._handle_call):
+            with (
+                self._threads.cover_call(),
+                receive_audit_events(self._handle_event),
+                use_profile_function(self._handle_call),
+            ):
                 yield
         finally:
             left = sorted(filter(self.is_lasting_file, self._written))
             self._written = set()
-            if left:
-                self.effect = self.effect or f"writes the file {left[0].name}"
+            if left and self.effect is None:
+                others = [path for path in left if path not in self._logs]
+                self.effect = f"writes the file {(others or left)[0].name}"
+                self.only_logs = not others
 
     def is_lasting_file(self, path: Path) -> bool:
         """Return whether a path is a regular file, and not a temporary one of the observed code."""
@@ -85,18 +98,26 @@ class SideEffectWatch:
         """Return whether the observed code has got a path, or a folder above it, from `tempfile`."""
         return not self._temporary.isdisjoint((path, *path.parents))
 
+    def _is_caused_by_call(self) -> bool:
+        return self._threads.is_related() and not _is_housekeeping()
+
     def _report(self, effect: str) -> None:
-        if self.effect is None and not _is_housekeeping():
+        if self.effect is None and self._is_caused_by_call():
             self.effect = effect
 
     def _add_written(self, name: Any) -> None:
         is_path = isinstance(name, str | bytes | os.PathLike)
-        if is_path and not _is_housekeeping():
-            path = _to_path(name)
-            if not path.is_relative_to("/dev") and not path.is_relative_to("/proc"):
-                self._written.add(path)
+        if not is_path or not self._is_caused_by_call():
+            return
+        path = _to_path(name)
+        if path.is_relative_to("/dev") or path.is_relative_to("/proc"):
+            return
+        self._written.add(path)
+        if _has_log_name(path) or is_logging_call():
+            self._logs.add(path)
 
     def _handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        self._threads.handle_event(event, arguments)
         if event in _EFFECTS:
             self._report(_EFFECTS[event])
         elif event == "open" and arguments[2] & WRITE_FLAGS:
@@ -109,6 +130,7 @@ class SideEffectWatch:
                 self._temporary.add(path)
 
     def _handle_call(self, frame: FrameType, event: str, function: Any) -> None:
+        self._threads.handle_call(frame, event, function)
         if event == "call":
             self._check_package(frame.f_globals.get("__name__"))
         elif event in ("c_call", "c_return"):
@@ -174,6 +196,10 @@ def prevent_sending() -> Iterator[None]:
 
 def _to_path(name: Any) -> Path:
     return Path(os.path.abspath(os.fsdecode(name)))  # noqa: PTH100 - it also removes `..`
+
+
+def _has_log_name(path: Path) -> bool:
+    return "log" in re.split(r"[._-]", path.name.lower()) or path.parent.name in ("log", "logs")
 
 
 def _has_named_peer(connection: Any) -> bool:

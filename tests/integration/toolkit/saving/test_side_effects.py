@@ -316,6 +316,24 @@ def test_model_with_a_side_effect_gets_no_member(tmp_path, journal):
         save({"reporting": (model, lambda record: np.array([[record["a"]]]))})
 
 
+def test_member_may_write_a_log_and_no_other_effect_is_blamed_on_the_index(tmp_path):
+    def save_appending_member(name):
+        path = str(tmp_path / name)
+
+        def double(frame):
+            with open(path, "a") as file:  # noqa: PTH123 - as a user's model does
+                print(len(frame), file=file)
+            return 2 * frame.a.to_numpy()
+
+        frame = pd.DataFrame(RECORDS)[["a"]]
+        return ensemblectl.save(tmp_path / "saved", {"double": double}, data=frame, verify=False)
+
+    report = save_appending_member("calls.log")
+    assert sum("member 'double' writes the file calls.log" in warning for warning in report.warnings) == 1
+    with pytest.raises(EnsembleError, match=r"member 'double' writes the file orders\.csv"):
+        save_appending_member("orders.csv")
+
+
 def test_explanations_are_rejected_with_the_cause(tmp_path, journal):
     with pytest.raises(EnsembleError, match=r"explain: function 'predict' writes the file journal\.txt"):
         save_form(tmp_path / "saved", journal, "predict", explain=True)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import queue
 import socket
 import sqlite3
 import subprocess
 import sys
 import tempfile
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -74,6 +76,66 @@ def test_effect_in_a_new_thread_counts(listener):
             thread.join()
 
         assert "socket" in observe(send_in_thread)
+
+
+@pytest.mark.parametrize("starts_thread", [False, True])
+def test_thread_that_does_not_work_for_the_call_has_no_effect(listener, tmp_path, starts_thread):
+    is_due, is_sent = threading.Event(), threading.Event()
+
+    def send_heartbeat():
+        with socket.create_connection(listener) as connection:
+            connection.sendall(b"alive")
+        (tmp_path / "heartbeat.txt").write_text("alive")
+        is_sent.set()
+
+    def run_tracker():
+        is_due.wait()
+        if starts_thread:
+            threading.Timer(0, send_heartbeat).start()
+        else:
+            send_heartbeat()
+
+    def predict():
+        pool.submit(is_due.set)
+        assert is_sent.wait(60)
+
+    threading.Thread(target=run_tracker).start()
+    with ThreadPoolExecutor(1) as pool:
+        assert observe(predict) is None
+
+
+def test_effect_in_a_pool_that_is_already_running_counts(listener):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(len, "").result()
+        assert "socket" in observe(lambda: pool.submit(socket.create_connection, listener).result().close())
+
+
+def test_effect_of_a_consumer_that_is_already_running_counts(listener):
+    alerts = queue.Queue()
+
+    def send_alert():
+        socket.create_connection(alerts.get()).close()
+        alerts.task_done()
+
+    def predict():
+        alerts.put(listener)
+        alerts.join()
+
+    threading.Thread(target=send_alert).start()
+    assert "socket" in observe(predict)
+
+
+@pytest.mark.parametrize(
+    ("names", "only_logs"), [(["calls.log"], True), (["rows.csv"], False), (["calls.log", "rows.csv"], False)]
+)
+def test_log_is_told_apart_from_other_files(tmp_path, names, only_logs):
+    watch = SideEffectWatch()
+    with closing(logging.FileHandler(tmp_path / "messages.txt")) as handler, watch.observe():
+        handler.handle(logging.makeLogRecord({"msg": "called"}))
+        for name in names:
+            (tmp_path / name).write_text("x")
+    assert watch.only_logs == only_logs
+    assert names[-1] in watch.effect
 
 
 def test_process_is_an_effect():
