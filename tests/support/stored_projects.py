@@ -25,11 +25,12 @@ def write(root, files):
             path.write_text(content)
 
 
-def store(root, *, earlier=None, include=(), exclude=(), **used):
+def store(root, *, earlier=None, include=(), exclude=(), app=None, sent=(), **used):
     """Return the index and the files of a project whose sample has used these relative paths."""
     accesses = Accesses(**{kind: {os.path.normpath(root / name) for name in names} for kind, names in used.items()})
-    entry = Entry(module="infer", attribute="predict", working_folder=str(root), import_paths=(str(root),))
-    request = Request(root / "out", root, entry, [], include=include, exclude=exclude)
+    entry = Entry(module="infer", attribute="predict", working_folder=str(root), import_paths=(str(root),), app=app)
+    sent_files = [root / name for name in sent]
+    request = Request(root / "out", root, entry, [], sent_files=sent_files, include=include, exclude=exclude)
     survey = Survey(entry, ReferenceResults([]), FileArguments(), accesses, [], [], frozenset(), 2**63)
     files = store_project(request, survey, root.parent / "stored.zip", earlier)
     with zipfile.ZipFile(files.stored.files["project"]) as archive:

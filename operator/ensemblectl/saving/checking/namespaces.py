@@ -1,4 +1,4 @@
-"""A script that runs a command in new mount and network namespaces, in which some paths are empty.
+"""A script that runs a command in new namespaces: without the network and some paths, or with an overlay on a folder.
 
 Its arguments are the paths as JSON, and then the command. It imports only the standard library, and has one thread,
 which a new user namespace requires. Its mounts are private, so no other process sees them.
@@ -31,17 +31,17 @@ def _call(name: str, *arguments: object) -> None:
         raise OSError(number, f"{name}: {os.strerror(number)}")
 
 
-def _mount(source: str, target: str, kind: str, flags: int) -> None:
-    _call("mount", os.fsencode(source), os.fsencode(target), kind.encode(), ctypes.c_ulong(flags), None)
+def _mount(source: str, target: str, kind: str, flags: int, options: bytes | None = None) -> None:
+    _call("mount", os.fsencode(source), os.fsencode(target), kind.encode(), ctypes.c_ulong(flags), options)
 
 
-def _enter_namespaces() -> None:
+def _enter_namespaces(flags: int) -> None:
     """A user namespace comes second, because root would lose its access to the files of other users in it."""
     user, group = os.geteuid(), os.getegid()
     try:
-        _call("unshare", _CLONE_NEWNS | _CLONE_NEWNET)
+        _call("unshare", flags)
     except OSError:
-        _call("unshare", _CLONE_NEWUSER | _CLONE_NEWNS | _CLONE_NEWNET)
+        _call("unshare", _CLONE_NEWUSER | flags)
         Path("/proc/self/setgroups").write_text("deny")
         Path("/proc/self/uid_map").write_text(f"{user} {user} 1")
         Path("/proc/self/gid_map").write_text(f"{group} {group} 1")
@@ -84,11 +84,22 @@ def _hide_paths(hidden: Sequence[str], kept: Sequence[str], links: Mapping[str, 
             Path(name).symlink_to(target)
 
 
+def _mount_overlay(layers: Mapping[str, str]) -> None:
+    """Cover the lower layer with the overlay. The options name descriptors, because a path may have a comma."""
+    options = [f"{name}=/proc/self/fd/{os.open(path, os.O_PATH)}" for name, path in layers.items()]
+    _mount("overlay", layers["lowerdir"], "overlay", 0, ",".join([*options, "userxattr"]).encode())
+
+
 if __name__ == "__main__":
     try:
-        _enter_namespaces()
-        _start_loopback()
-        _hide_paths(**json.loads(sys.argv[1]))
-        os.execv(sys.argv[2], sys.argv[2:])  # noqa: S606 - the command is that of `isolation`
+        request = json.loads(sys.argv[1])
+        if "overlay" in request:
+            _enter_namespaces(_CLONE_NEWNS)
+            _mount_overlay(request["overlay"])
+        else:
+            _enter_namespaces(_CLONE_NEWNS | _CLONE_NEWNET)
+            _start_loopback()
+            _hide_paths(**request)
+        os.execv(sys.argv[2], sys.argv[2:])  # noqa: S606 - the command is that of `save`
     except OSError as error:
         sys.exit(error.strerror)

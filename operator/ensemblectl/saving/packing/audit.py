@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
@@ -27,6 +28,7 @@ AuditHandler = Callable[[str, tuple[Any, ...]], None]
 """Gets the name and the arguments of an event, in the thread that has caused it."""
 
 _handlers: list[AuditHandler] = []
+_thread = threading.local()
 
 
 @contextmanager
@@ -40,6 +42,17 @@ def receive_audit_events(handler: AuditHandler) -> Iterator[None]:
         _handlers.remove(handler)
 
 
+@contextmanager
+def hide_audit_events() -> Iterator[None]:
+    """Keep the events of this thread from all handlers, while `save` itself uses a file."""
+    was_hidden = getattr(_thread, "is_hidden", False)
+    _thread.is_hidden = True
+    try:
+        yield
+    finally:
+        _thread.is_hidden = was_hidden
+
+
 @cache
 def _add_hook() -> None:
     # The hook outlives the variables of this module, which Python clears when it exits.
@@ -48,7 +61,8 @@ def _add_hook() -> None:
 
 def _dispatch_event(handlers: list[AuditHandler], event: str, arguments: tuple[Any, ...]) -> None:
     for handler in handlers.copy():
-        handler(event, arguments)
+        if not getattr(_thread, "is_hidden", False):
+            handler(event, arguments)
 
 
 def list_calling_frames() -> Iterator[FrameType]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -43,6 +43,8 @@ class Request:
     ledger: RunLedger = field(default_factory=RunLedger)
     surveyed_rows: Sequence[int] | None = None
     """Those of the sample that the survey runs, if a live function with side effects has already run them all."""
+    copies_folder: Path | None = None
+    """Set for a survey without an overlay; see `diversion`."""
 
 
 @dataclass(frozen=True)
@@ -65,6 +67,12 @@ class Survey:
     ledger: RunLedger = field(default_factory=RunLedger)
     rewritten: Sequence[str] = ()
     """The files that a library or a child process writes again for each record."""
+    imported_ns: int = 0
+    """The time between the import and the first record."""
+    overlay_obstacle: str | None = None
+    """Why the sample may have written into the project's real folder."""
+    diverted: Collection[str] = ()
+    """The files that it has left unchanged nevertheless."""
 
 
 @dataclass(frozen=True)

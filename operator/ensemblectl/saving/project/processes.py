@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing.connection import Connection
@@ -27,7 +27,7 @@ class _Note:
     text: str
 
 
-def run_step(step: Callable[[Any], _Result], argument: object) -> _Result:
+def run_step(step: Callable[[Any], _Result], argument: object, launcher: Sequence[str] = ()) -> _Result:
     """Return the result of a function of this package, and show its notes meanwhile.
 
     An interrupted step removes its draft. Whatever the project has started ends with the step.
@@ -39,7 +39,8 @@ def run_step(step: Callable[[Any], _Result], argument: object) -> _Result:
     work = partial(_run_with_notes, step, argument)
     with tempfile.TemporaryFile(prefix="ensemblectl-") as output:
         try:
-            with SpawnedChild(work, output=output, has_own_session=True, needs_cleanup=True) as child:
+            child = SpawnedChild(work, output=output, has_own_session=True, needs_cleanup=True, launcher=launcher)
+            with child:
                 result: _Result = _show_notes_until_result(child)
         except ChildCrashError as crash:
             output.seek(0)

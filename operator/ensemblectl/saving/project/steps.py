@@ -13,6 +13,7 @@ import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +28,9 @@ from ensemblectl.saving.observing.results import have_same_results
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.apps import read_bodies
 from ensemblectl.saving.project.build import build_project, describe_failure_with_members
+from ensemblectl.saving.project.files.in_place import WrittenFiles
 from ensemblectl.saving.project.messages import NO_MEMBER, BuildRequest, Request, Survey
+from ensemblectl.saving.project.overlay import open_overlay
 from ensemblectl.saving.project.processes import run_step
 from ensemblectl.saving.project.storing import ProjectFiles, store_project
 from ensemblectl.saving.project.survey import survey_project
@@ -125,7 +128,11 @@ def run_survey(request: Request, live: ReferenceResults | None = None) -> Survey
         EnsembleError: The project fails, or gives other results than `live`.
     """
     _check_request(request)
-    survey = run_step(survey_project, request)
+    with open_overlay(request.root) as overlay:
+        copies_folder = None if overlay.obstacle is None else overlay.upper
+        survey = run_step(survey_project, replace(request, copies_folder=copies_folder), overlay.launcher)
+        overlay.keep_new_files(partial(WrittenFiles(survey.accesses).is_input, imported_ns=survey.imported_ns))
+    survey = replace(survey, overlay_obstacle=overlay.obstacle)
     return survey if live is None else _adopt_reference(survey, live, request.surveyed_rows)
 
 

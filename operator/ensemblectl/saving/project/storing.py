@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import filterfalse
 from pathlib import Path, PurePath
 
 from ensemble_runtime.programs.functions.project.index import ProjectIndex
@@ -20,6 +21,7 @@ from ensemblectl.saving.packing.variables import classify_variables, is_process_
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.apps import list_header_variables
 from ensemblectl.saving.project.files.archive import ArchiveWriter, StoredProject
+from ensemblectl.saving.project.files.databases import snapshot_open_databases
 from ensemblectl.saving.project.files.elsewhere import (
     HUB_REPOSITORY_PREFIX,
     Elsewhere,
@@ -27,7 +29,7 @@ from ensemblectl.saving.project.files.elsewhere import (
     find_elsewhere,
     list_named_repositories,
 )
-from ensemblectl.saving.project.files.in_place import InPlacePaths
+from ensemblectl.saving.project.files.in_place import InPlacePaths, WrittenFiles
 from ensemblectl.saving.project.files.rules import Reason
 from ensemblectl.saving.project.files.secret_files import remove_secret_files
 from ensemblectl.saving.project.files.selection import FileSelection, Patterns, Usage, select_files
@@ -88,7 +90,9 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
     if request.entry.app is not None:
         mentions.paths.update(_WEB_FOLDERS)
     elsewhere.whole_folders.update(list_named_repositories(mentions.literals))
-    usage = Usage(read, set(map(Path, accesses.written)), {*request.sent_files, *request.data_files}, mentions)
+    histories = None if request.entry.app is None else in_place.list_appended_files()
+    samples = {*request.sent_files, *request.data_files}
+    usage = Usage(read, set(map(Path, accesses.written)), samples, mentions, histories)
     selection = select_files(patterns, elsewhere, usage, request.destination.resolve())
     in_place.remove_from(selection)
     dotenv = remove_secret_files(selection, patterns, usage)
@@ -113,11 +117,15 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
         locations=locations,
         rewrites_files=bool({*survey.rewritten, *in_place.list_updated_files()}),
     )
-    contents = dict([*_list_texts(selection.stored), *_list_metadata(survey)])
-    writer = ArchiveWriter(selection, contents | in_place.list_initial_contents(selection), earlier_large_files)
+    contents = snapshot_open_databases(selection)
+    contents |= dict([*_list_texts(selection.stored), *_list_metadata(survey)])
+    if survey.overlay_obstacle is not None:  # the real files may have the sample's rows
+        contents |= in_place.list_initial_contents(selection)
+    writer = ArchiveWriter(selection, contents, earlier_large_files)
     stored = writer.write(index, archive, Progress())
-    lines = _describe_selection(selection, root, stored_outside)
+    lines = _describe_selection(selection, usage, root, stored_outside)
     warnings = [f"the pattern '{pattern}' matches no file of the project" for pattern in selection.unmatched]
+    warnings += _describe_real_writes(survey, root, in_place.written_files)
     if survey.rewritten:
         warnings.append(
             f"{format_names(Path(path).name for path in survey.rewritten)}: each record writes this file, so a replica "
@@ -125,6 +133,18 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
         )
     environment = {**dotenv, **variables.defaults}
     return ProjectFiles(stored, [root, *stored_outside], lines, warnings, variables, environment, paths)
+
+
+def _describe_real_writes(survey: Survey, root: Path, written: Collection[Path]) -> list[str]:
+    """Return a warning if the sample has written into the project's real folder."""
+    real = [path for path in written if root in path.parents and str(path) not in survey.diverted]
+    names = sorted(_shorten(path, root) for path in filterfalse(WrittenFiles(survey.accesses).is_download, real))
+    if survey.overlay_obstacle is None or not names:
+        return []
+    return [
+        f"the sample has written {format_names(names)} in the project's folder, on which `save` could not put an "
+        f"overlay ({survey.overlay_obstacle}); if that matters, run `save` in a copy of the folder"
+    ]
 
 
 def _list_texts(paths: Collection[Path]) -> Iterator[tuple[Path, bytes]]:
@@ -203,12 +223,15 @@ def _to_path(value: str) -> PurePath:
     return PurePath(posixpath.normpath(value))
 
 
-def _describe_selection(selection: FileSelection, root: Path, elsewhere: Collection[Path]) -> list[str]:
+def _describe_selection(selection: FileSelection, usage: Usage, root: Path, elsewhere: Collection[Path]) -> list[str]:
     """Return the lines of the report. `elsewhere` are the stored folders and single files outside of `root`."""
     size = sum(selection.stored.values()) / 2**20
     lines = [f"stored {len(selection.stored):,} files of the project ({size:,.1f} MiB)"]
     if elsewhere:
         lines.append(f"stored from elsewhere: {format_names(sorted(set(map(_name_origin, elsewhere))))}")
+    histories = sorted(_shorten(path, root) for path in selection.stored if usage.is_history(path))
+    if histories:
+        lines.append(f"stored with their earlier rows, because the app appends to them: {format_names(histories)}")
     for reason in Reason:
         names = list(_list_names(selection, reason, root))
         if names:

@@ -38,6 +38,7 @@ from ensemblectl.saving.packing.installed import read_installation
 from ensemblectl.saving.packing.user_code import is_user_module, is_user_source, select_installed
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.apps import check_header_variables, suggest_app
+from ensemblectl.saving.project.diversion import Diversion
 from ensemblectl.saving.project.files.access import Accesses, AccessRecorder
 from ensemblectl.saving.project.files.rules import is_log
 from ensemblectl.saving.project.messages import Request, Survey
@@ -71,6 +72,9 @@ def survey_project(request: Request) -> Survey:
     recorder = AccessRecorder()
     lifetime = Lifetime()
     watch_seeds()
+    diversion = None if request.copies_folder is None else Diversion(request.root, request.copies_folder)
+    if diversion is not None:
+        diversion.install()
     progress.show(f"importing {request.entry}", is_slow=True)
     with recorder.record():
         _import(request.entry, _CallCounter(recorder).cover_call)
@@ -83,6 +87,7 @@ def survey_project(request: Request) -> Survey:
     except SaveError as error:
         raise SaveError(_describe_failure(error, request.entry)) from error
 
+    recorder.accesses.history.finish()
     modules = list_user_modules()
     sources = [Path(vars(module)["__file__"]).absolute() for module in modules]
     renamed = dict(_list_renamed_packages())
@@ -101,6 +106,8 @@ def survey_project(request: Request) -> Survey:
         started_ns=started_ns,
         ledger=request.ledger,
         rewritten=rewritten,
+        imported_ns=changes.started_ns,
+        diverted=() if diversion is None else set(diversion.copies),
     )
 
 
@@ -318,7 +325,7 @@ class _FileChanges:
         self._watch = watch
         self._opened_by_import = set(accesses.written)
         time.sleep(_CLOCK_STEP_SECONDS)
-        self._started_ns = time.time_ns()
+        self.started_ns = time.time_ns()
         time.sleep(_CLOCK_STEP_SECONDS)
 
     def list_changed_files(self) -> list[Path]:
@@ -343,7 +350,7 @@ class _FileChanges:
         for path in map(Path, sorted(names)):
             is_system_file = any(map(path.is_relative_to, _SYSTEM_FOLDERS)) or "__pycache__" in path.parts
             with suppress(OSError):
-                is_recent = self._started_ns <= path.stat().st_mtime_ns <= time.time_ns()
+                is_recent = self.started_ns <= path.stat().st_mtime_ns <= time.time_ns()
                 if is_recent and not is_system_file and self._watch.is_lasting_file(path):
                     changed.append(path)
         return changed

@@ -182,6 +182,7 @@ class SpawnedChild(ChildProcess):
         descriptors: Sequence[int] = (),
         has_own_session: bool = False,
         needs_cleanup: bool = False,
+        launcher: Sequence[str] = (),
     ) -> None:
         """Start the interpreter.
 
@@ -190,6 +191,7 @@ class SpawnedChild(ChildProcess):
             descriptors: Open files that it inherits.
             has_own_session: See `ForkedChild`.
             needs_cleanup: Whether to end it with a `KeyboardInterrupt`, so that its `finally` clauses run.
+            launcher: A command that prepares the process, and then executes its further arguments.
         """
         self._needs_cleanup = needs_cleanup
         death_signal = signal.SIGINT if needs_cleanup else signal.SIGKILL
@@ -197,7 +199,7 @@ class SpawnedChild(ChildProcess):
         with child_pipe:
             arguments = child_pipe.fileno(), os.getpid(), death_signal.value
             self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", __name__, *map(str, arguments)],
+                [*launcher, sys.executable, "-P", "-m", __name__, *map(str, arguments)],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,

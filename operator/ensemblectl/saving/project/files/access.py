@@ -22,8 +22,10 @@ from typing import Any
 from unittest.mock import patch
 
 from ensemblectl.saving.packing.audit import (
+    hide_audit_events,
     is_import_frame,
     is_library_housekeeping,
+    is_logging_call,
     list_calling_frames,
     receive_audit_events,
 )
@@ -52,6 +54,8 @@ _ENVIRONMENT_READER = os.environ.__getitem__.__code__
 _TIME_ATTRIBUTES = frozenset(("getmtime", "st_mtime", "st_mtime_ns"))
 """Code with these names probably loads a file again when it has changed."""
 _ENVIRONMENT_MODULES = ("os", "collections.abc", "_collections_abc")
+_DIVERSION = "ensemblectl.saving.project.diversion"
+"""Its functions stand for built-in ones, so their arguments are not passed to a library."""
 
 IMPORT = 0
 """The number of the call that imports the project."""
@@ -77,27 +81,35 @@ class FileHistory:
     contents: dict[str, bytes] = field(default_factory=dict)
     """Their content at that time, if the code may read it and it is small."""
     appended: set[str] = field(default_factory=set)
+    logs: set[str] = field(default_factory=set)
+    """Those of `writes` that a logging library has opened."""
+    written: set[str] = field(default_factory=set)
+    """The files that the code has changed, or may append to later. `finish` sets it."""
 
     def add_write(self, path: str, flags: int) -> None:
         """Record that a file is about to be opened in a mode that can write."""
         self.writes[path].add(self.call)
         if flags & os.O_APPEND:
             self.appended.add(path)
+        if is_logging_call():
+            self.logs.add(path)
         if flags & os.O_TRUNC and self.call != IMPORT and self.call in self.reads.get(path, ()):
             self.updated.add(path)
         if path in self.stamps:
             return
         self.stamps[path] = stamp_file(path)
         own, write_ahead_log, _ = self.stamps[path]
-        may_be_read = path in self.reads or flags & os.O_RDWR
+        may_be_read = path in self.reads or flags & (os.O_RDWR | os.O_APPEND)
         has_space = own is not None and own[1] + sum(map(len, self.contents.values())) <= _MAX_KEPT_BYTES
         if may_be_read and has_space and write_ahead_log is None and Path(path).is_file():
             with suppress(OSError):
                 self.contents[path] = Path(path).read_bytes()
 
-    def is_written(self, path: str) -> bool:
-        """Return whether the code has changed a file that it has opened for writing, or may append to it later."""
-        return path in self.stamps and (path in self.appended or self.stamps[path] != stamp_file(path))
+    def finish(self) -> None:
+        """Find the written files, in the process that sees the overlay."""
+        for path, stamp in list(self.stamps.items()):
+            if Path(path).is_file() and (path in self.appended or stamp != stamp_file(path)):
+                self.written.add(path)
 
     def is_new(self, path: str) -> bool:
         """Return whether the code has created a file."""
@@ -146,7 +158,6 @@ class AccessRecorder:
         """By a text and whether it was passed to a library: its absolute path, if it is one."""
         self._command_stamps: dict[str, Stamp] = {}
         """By each path that a command may have named: its state before the first such command."""
-        self._thread = threading.local()
 
     @contextmanager
     def record(self) -> Iterator[None]:
@@ -165,8 +176,6 @@ class AccessRecorder:
             self._add_command_outputs()
 
     def _handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if getattr(self._thread, "is_busy", False):  # the history reads a file
-            return
         if event == "open":
             self._add_opened(arguments[0], arguments[2], is_written=bool(arguments[2] & WRITE_FLAGS))
         elif event == "sqlite3.connect":
@@ -213,11 +222,8 @@ class AccessRecorder:
         if not is_written:
             self._add_read(path)
         if flags & (os.O_WRONLY | os.O_RDWR) and not is_library_housekeeping():
-            self._thread.is_busy = True
-            try:
+            with hide_audit_events():  # the history reads the file
                 self.accesses.history.add_write(path, flags)
-            finally:
-                self._thread.is_busy = False
 
     def _add_read(self, path: str) -> None:
         history = self.accesses.history
@@ -227,6 +233,8 @@ class AccessRecorder:
         code = frame.f_code
         if code is _ENVIRONMENT_READER:
             self._add_variable(frame)
+            return None
+        if frame.f_globals.get("__name__") == _DIVERSION:
             return None
         caller = frame.f_back
         is_own = is_user_source(code.co_filename)

@@ -118,6 +118,7 @@ def _describe_file(path: Path, content: bytes | None, relocated: Sequence[str]) 
             digest = hashlib.file_digest(file, "sha256").hexdigest()
     else:
         digest = hashlib.sha256(content).hexdigest()
+    is_text = b"\0" not in (content or b"")  # a longer path would damage a database
     modified_ns = 0
     with suppress(FileNotFoundError):  # it exists only in the copy
         modified_ns = path.stat().st_mtime_ns
@@ -126,7 +127,7 @@ def _describe_file(path: Path, content: bytes | None, relocated: Sequence[str]) 
         sha256=digest,
         modified_ns=modified_ns,
         is_executable=os.access(path, os.X_OK),
-        has_paths=content is not None and relocate_paths(content, relocated, "/") != content,
+        has_paths=content is not None and is_text and relocate_paths(content, relocated, "/") != content,
     )
 
 

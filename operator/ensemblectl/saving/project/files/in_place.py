@@ -6,19 +6,63 @@ that later records read again, or that is a database, belongs to the surrounding
 
 from __future__ import annotations
 
+import os
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from ensemblectl.saving.packing.outside import is_cache_file
 from ensemblectl.saving.project.files.access import IMPORT, Accesses
+from ensemblectl.saving.project.files.databases import is_database
 from ensemblectl.saving.project.files.elsewhere import ProjectScope
 from ensemblectl.saving.project.files.selection import FileSelection
 from ensemblectl.saving.reading.project import UsedPaths
 
-_DATABASE_HEADER = b"SQLite format 3\0"
 _MIN_LOOKUPS = 3
+
+
+class WrittenFiles:
+    """Tells the files that the code has fetched for itself from those that hold what the sample has produced."""
+
+    def __init__(self, accesses: Accesses) -> None:
+        self._accesses = accesses
+        self._history = accesses.history
+        self._writers = defaultdict[Path, set[int]](set)
+        """By folder, the calls that have written into it."""
+        for name, calls in self._history.writes.items():
+            self._writers[Path(name).parent] |= calls
+
+    def is_output(self, path: Path) -> bool:
+        """Return whether a written file exists only because of the sample."""
+        name = str(path)
+        has_unseen_writer = name not in self._history.writes and name not in self._accesses.read
+        return has_unseen_writer or (self._history.is_new(name) and not self.is_download(path))
+
+    def is_download(self, path: Path) -> bool:
+        """Return whether the code has fetched or unpacked a file that was missing, and has then loaded it."""
+        name = str(path)
+        history = self._history
+        is_state = name in history.appended or name in history.updated or name in self._accesses.databases
+        if is_state or not history.is_new(name) or len(history.writes[name]) > 1:
+            return False
+        is_loaded = name in history.reads and history.count_reads(name) <= 1
+        is_output_of_record = IMPORT not in history.writes[name] and len(self._writers[path.parent]) > 1
+        return is_loaded and not is_output_of_record
+
+    def is_input(self, path: Path, status: os.stat_result, *, imported_ns: int) -> bool:
+        """Return whether a server may need a file that did not exist before the survey."""
+        name = str(path)
+        if "__pycache__" in path.parts:
+            return False
+        if is_cache_file(path):
+            return True
+        if name in self._history.writes:
+            return self.is_download(path)
+        # A library or a child process has written it.
+        is_loaded_once = name in self._history.reads and self._history.count_reads(name) <= 1
+        is_rewritten = name in self._accesses.changed and self.is_output(path)
+        is_side_file = name.rpartition("-")[0] in self._accesses.databases
+        return not is_side_file and (status.st_ctime_ns < imported_ns or (is_loaded_once and not is_rewritten))
 
 
 class InPlacePaths:
@@ -39,10 +83,7 @@ class InPlacePaths:
         self._history = accesses.history
         self._scope = scope
         self._has_repeated = has_repeated
-        self._writers = defaultdict[Path, set[int]](set)
-        """By folder, the calls that have written into it."""
-        for name, calls in self._history.writes.items():
-            self._writers[Path(name).parent] |= calls
+        self._written = WrittenFiles(accesses)
         self.written_files = set(self._list_written_files())
         read = {path for path in self._list_reread_paths() if not is_included(path)}
         self._outside = read | {path for path in self.written_files if root not in path.parents}
@@ -57,17 +98,18 @@ class InPlacePaths:
 
     def remove_from(self, selection: FileSelection) -> None:
         """Drop these paths, and the files that the sample has created: a server begins without them, as it did."""
-        outputs = {path for path in self.written_files if self._is_output(path)}
+        outputs = set(filter(self._written.is_output, self.written_files))
         for decisions in (selection.stored, selection.left_out, selection.listings):
             for path in {*outputs.intersection(decisions), *filter(self.covers, decisions)}:
                 del decisions[path]
         for folder, names in selection.listings.items():
             names[:] = [name for name in names if folder / name not in outputs]
 
-    def _is_output(self, path: Path) -> bool:
-        name = str(path)
-        has_unseen_writer = name not in self._history.writes and name not in self._accesses.read
-        return has_unseen_writer or (self._history.is_new(name) and not self._is_download(path))
+    def list_appended_files(self) -> set[Path]:
+        """Return the project's files that had a past before the code appended to them, without those of a logger."""
+        history = self._history
+        names = {name for name in history.appended - history.logs if not history.is_new(name)}
+        return {path for path in self.written_files if str(path) in names and self._root in path.parents}
 
     def list_updated_files(self) -> set[Path]:
         """Return the files that a record reads and then overwrites, so that two records must not run at once."""
@@ -95,24 +137,12 @@ class InPlacePaths:
         return len(calls) > 1 or IMPORT in calls or (has_existed and path in self._accesses.read)
 
     def _list_written_files(self) -> Iterator[Path]:
-        opened = filter(self._history.is_written, self._history.writes)
-        for path in map(Path, {*opened, *self._accesses.changed}):
-            if not path.is_file() or is_cache_file(path) or "__pycache__" in path.parts:
+        for path in map(Path, {*self._history.written, *self._accesses.changed}):
+            if is_cache_file(path) or "__pycache__" in path.parts:
                 continue
-            is_outside = self._scope.is_outside(path) and not self._is_download(path)
+            is_outside = self._scope.is_outside(path) and not self._written.is_download(path)
             if is_outside or self._root in path.parents:
                 yield path
-
-    def _is_download(self, path: Path) -> bool:
-        """Code may fetch or unpack a model's file if it is missing, and then load it."""
-        name = str(path)
-        history = self._history
-        is_state = name in history.appended or name in history.updated or name in self._accesses.databases
-        if is_state or not history.is_new(name) or len(history.writes[name]) > 1:
-            return False
-        is_loaded = name in history.reads and history.count_reads(name) <= 1
-        is_output_of_record = IMPORT not in history.writes[name] and len(self._writers[path.parent]) > 1
-        return is_loaded and not is_output_of_record
 
     def _list_reread_paths(self) -> Iterator[Path]:
         lookups = self._list_lookups()
@@ -123,7 +153,8 @@ class InPlacePaths:
                 continue
             is_reread = self._history.count_reads(name) > 1 or path in lookups
             is_specific = path.is_file() or self._scope.is_specific_folder(path)
-            if is_specific and (is_reread or _is_database(path)):
+            # An open connection reads its file for each query, and a rare record may write to it.
+            if is_specific and (is_reread or is_database(path)):
                 yield path
 
     def _list_lookups(self) -> set[Path]:
@@ -170,12 +201,3 @@ def _group_by_kind(paths: Iterable[Path]) -> Iterable[list[Path]]:
     for path in paths:
         groups[path.parent, path.suffix].append(path)
     return groups.values()
-
-
-def _is_database(path: Path) -> bool:
-    """An open connection reads its file for each query, and a rare record may write to it."""
-    with suppress(OSError):
-        if path.is_file():
-            with path.open("rb") as file:
-                return file.read(len(_DATABASE_HEADER)) == _DATABASE_HEADER
-    return False

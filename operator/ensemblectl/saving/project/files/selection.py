@@ -78,10 +78,18 @@ class Usage:
     """The files of `data`."""
     mentions: Mentions
     """The words of the texts that it has read. The selection adds those of the texts that these name."""
+    histories: Collection[Path] | None = None
+    """For a web app, the files to which the sample has appended. Another route may show their earlier rows."""
 
     def has_read(self, path: Path) -> bool:
-        """Return whether the code has read a file, also through the target of a link."""
-        return path in self.read or (path.is_symlink() and path.resolve() in self.read)
+        """Return whether the code has read a file, also through the target of a link, or needs its past."""
+        return path in self.read or self.is_history(path) or (path.is_symlink() and path.resolve() in self.read)
+
+    def is_history(self, path: Path) -> bool:
+        """Return whether some route of a web app appends to a file."""
+        if self.histories is None:
+            return False
+        return path in self.histories or (path.name in self.mentions.appended and path not in self.written)
 
 
 def select_files(patterns: Patterns, elsewhere: Elsewhere, usage: Usage, destination: Path) -> FileSelection:
@@ -202,7 +210,8 @@ class _Selector:
     def _decide(self, path: Path, size: int, reason: Reason | None) -> None:
         patterns = self._patterns
         is_output = path in self._usage.written and not self._usage.has_read(path)
-        if is_output or (path in self._usage.written and rules.is_log(Path(*path.parts[-2:]))):
+        is_written_log = path in self._usage.written and rules.is_log(Path(*path.parts[-2:]))
+        if is_output or (is_written_log and not self._usage.is_history(path)):
             reason = Reason.LOG
         if patterns.matches(path, patterns.exclude):
             reason = Reason.EXCLUDED

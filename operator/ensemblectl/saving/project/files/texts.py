@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -25,6 +26,7 @@ _SUFFIXES = frozenset((
 _WORD = re.compile(r"[\w./*-]+")
 _INTERPOLATED_VARIABLE = re.compile(r"\$\{?(?:[\w.]*env:)?(\w+)")
 _ENVIRONMENT_READERS = frozenset(("environ", "getenv"))
+_APPEND_MODE = re.compile(r"a[bt+]{0,2}")
 _SETTINGS_CLASS = "BaseSettings"
 
 
@@ -38,6 +40,38 @@ def read_text(path: Path) -> str | None:
     return None if content is None or b"\0" in content else content.decode(errors="surrogateescape")
 
 
+def _list_appended_literals(module: ast.Module) -> Iterator[str]:
+    """Yield the strings from which calls such as `open(path, "a")` and `to_csv(path, mode="a")` get their paths."""
+    assigned = defaultdict[str, list[ast.AST]](list)
+    pending: list[ast.AST] = []
+    for node in ast.walk(module):
+        if isinstance(node, ast.Assign):
+            for target in node.targets:
+                assigned[ast.unparse(target)].append(node.value)
+        elif isinstance(node, ast.AnnAssign) and node.value is not None:
+            assigned[ast.unparse(node.target)].append(node.value)
+        elif isinstance(node, ast.Call) and _has_append_mode(node):
+            # In `path.open("a")`, the path is the object.
+            pending.append(node.func if not node.args or _is_append_mode(node.args[0]) else node.args[0])
+    while pending:
+        for node in ast.walk(pending.pop()):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                yield node.value
+            elif isinstance(node, ast.Name | ast.Attribute):
+                pending += assigned.pop(ast.unparse(node), [])
+
+
+def _has_append_mode(call: ast.Call) -> bool:
+    modes = [keyword.value for keyword in call.keywords if keyword.arg == "mode"]
+    if getattr(call.func, "id", None) == "open" or getattr(call.func, "attr", None) == "open":
+        modes += call.args
+    return any(map(_is_append_mode, modes))
+
+
+def _is_append_mode(node: ast.expr) -> bool:
+    return isinstance(node, ast.Constant) and _APPEND_MODE.fullmatch(str(node.value)) is not None
+
+
 @dataclass
 class Mentions:
     """The words of some texts."""
@@ -48,6 +82,8 @@ class Mentions:
     """The names that the code imports or calls."""
     paths: set[str] = field(default_factory=set)
     """The last part of each literal, and the parts of each imported module's name."""
+    appended: set[str] = field(default_factory=set)
+    """The last part of each literal that the code passes to a call with the mode "a", directly or in a variable."""
     _fields: set[str] = field(default_factory=set)
     _interpolated: set[str] = field(default_factory=set)
 
@@ -67,6 +103,7 @@ class Mentions:
         self.add_files(path for path in paths if path.suffix == ".py")
 
     def _add_code(self, module: ast.Module) -> None:
+        self.appended.update(PurePath(literal).name for literal in _list_appended_literals(module))
         for node in ast.walk(module):
             if isinstance(node, ast.Constant) and isinstance(node.value, str):
                 words = [word for word in _WORD.findall(node.value) if PurePath(word).suffix]  # of a command line

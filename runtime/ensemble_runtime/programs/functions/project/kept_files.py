@@ -4,8 +4,9 @@ Each path of the copy has a lasting place: within the project's folder, the same
 elsewhere the real path. A written file lives in its place, and the copy has only a link to it. So the code may derive
 the path in any way, and two versions of a project share their files.
 
-`KeptFiles` creates the link just before Python opens a file for writing. `sweep` moves what has been written unseen,
-once the last process has ended. The remover of `scratch` runs it, so this file needs only the standard library.
+`KeptFiles` creates the link just before Python opens a file for writing. A stored file that may then only be read, such
+as a database, gets one of the `working_copies`. `sweep` moves what has been written unseen, once the last process has
+ended. The remover of `scratch` runs it, so this file needs only the standard library.
 """
 
 from __future__ import annotations
@@ -17,19 +18,22 @@ import os
 import shutil
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from ensemble_runtime.programs.functions.project import working_copies
 from ensemble_runtime.util.filesystems import can_write
 
 logger = logging.getLogger(__name__)
 
 _replace = os.replace
 _CACHE_PREFIXES = (".", "__pycache__", "models--")
+_SPARE_FOLDER = "stored"
+"""Beside the root of a copy, it has the stored files that links to working copies have replaced."""
 
 
 @dataclass(frozen=True)
@@ -68,7 +72,9 @@ class Places:
 
 def link_file(path: Path, place: Path) -> None:
     """Replace a path of the copy with a link. A stored file is the first content of a place that does not exist."""
-    if path.is_file() and not path.is_symlink() and not place.exists():
+    working_copies.adopt_changed_copy(place)
+    has_writes = place.exists() and not working_copies.is_unchanged_copy(place)
+    if path.is_file() and not path.is_symlink() and not has_writes:
         _move_file(path, place)
     path.parent.mkdir(parents=True, exist_ok=True)
     _set_link(path, place)
@@ -83,6 +89,9 @@ def link_folder(path: Path, place: Path) -> None:
         link_file(path, place)
     elif not path.is_symlink():
         for entry in place.iterdir():
+            working_copies.adopt_changed_copy(entry)
+            if entry.name == working_copies.FOLDER or working_copies.is_unchanged_copy(entry):
+                continue
             link = link_folder if entry.is_dir() else link_file
             link(path / entry.name, entry)
 
@@ -120,8 +129,16 @@ def sweep(places: Places, since_ns: int) -> None:
 class KeptFiles:
     """Follows the writes of this process. Its hooks stay for the life of the process."""
 
-    def __init__(self, places: Places, *, may_lose: bool) -> None:
-        """With `may_lose`, the user has accepted that a file without a lasting place ends with the replica."""
+    def __init__(self, places: Places, *, may_lose: bool, stored_times: Mapping[str, int]) -> None:
+        """Prepare the hooks.
+
+        Args:
+            may_lose: Whether the user has accepted that a file without a lasting place ends with the replica.
+            stored_times: The modification time of each stored file in nanoseconds, by its original path.
+        """
+        self._stored_times = stored_times
+        self._leased: set[Path] = set()
+        """The paths whose working copies this process uses."""
         self._places = places
         self._root = Path(places.root)
         self._should_warn = not may_lose
@@ -138,7 +155,8 @@ class KeptFiles:
             if arguments[2] & (os.O_WRONLY | os.O_RDWR):
                 self._prepare_write(arguments[0], arguments[2])
         elif event == "sqlite3.connect":
-            self._prepare_write(os.fsdecode(arguments[0]).removeprefix("file:").partition("?")[0], os.O_RDWR)
+            name = os.fsdecode(arguments[0]).removeprefix("file:").partition("?")[0]
+            self._prepare_write(name, os.O_RDWR | os.O_CREAT)
         elif event in ("os.remove", "os.rmdir", "shutil.rmtree") and arguments[-1] in (None, -1):
             self._prepare_removal(event, arguments[0])
 
@@ -151,7 +169,8 @@ class KeptFiles:
         return path if self._root in path.parents and path.parent.is_dir() else None
 
     def _is_own_link(self, path: Path) -> bool:
-        return path.is_symlink() and path.readlink() == self._places.find_place(self._places.find_original(path))
+        place = self._places.find_place(self._places.find_original(path))
+        return working_copies.is_link_to_copy(path) or (path.is_symlink() and path.readlink() == place)
 
     def _provide_place(self, path: Path) -> Path | None:
         original = self._places.find_original(path)
@@ -186,14 +205,43 @@ class KeptFiles:
             if self._is_own_link(path) and not path.exists():
                 path.unlink(missing_ok=True)
             return
-        # A database or a mapped array may only be read. In its place, it would hide that of the next version.
         may_only_read = not flags & (os.O_WRONLY | os.O_TRUNC | os.O_APPEND) and path.exists()
-        if may_only_read or path.is_symlink() or path.is_dir():
+        if working_copies.is_link_to_copy(path) or (may_only_read and self._is_as_stored(path)):
+            self._use_working_copy(path)
+            return
+        will_fail = not flags & os.O_CREAT and not path.exists()
+        if may_only_read or will_fail or path.is_symlink() or path.is_dir():
             return
         with self._take_turn():
             place = self._provide_place(path)
             if place is not None:
                 link_file(path, place)
+
+    def _is_as_stored(self, path: Path) -> bool:
+        stored_time = self._stored_times.get(str(self._places.find_original(path)))
+        return not path.is_symlink() and path.stat().st_mtime_ns == stored_time
+
+    def _use_working_copy(self, path: Path) -> None:
+        if path in self._leased:
+            return
+        original = self._places.find_original(path)
+        place = self._places.find_place(original)
+        if place is None or place == original or self._places.is_cache(original):
+            return
+        spare = self._root.with_name(_SPARE_FOLDER) / path.relative_to(self._root)
+        with self._take_turn():
+            if not can_write(place):
+                return
+            if working_copies.is_link_to_copy(path):
+                working_copies.lease_working_copy(path.readlink())
+            elif not path.is_symlink() and not spare.exists():
+                spare.parent.mkdir(parents=True, exist_ok=True)
+                spare.hardlink_to(path)
+            # Another version may have removed the working copy while no worker of this one had it.
+            has_lasting_file = path.is_symlink() and path.exists()
+            if not has_lasting_file:
+                _set_link(path, working_copies.provide_working_copy(spare, place))
+            self._leased.add(path)
 
     def _prepare_removal(self, event: str, name: Any) -> None:
         """Remove the lasting file or folder, and leave the call something of the kind that it expects."""
@@ -209,6 +257,7 @@ class KeptFiles:
         with self._take_turn():
             remove = {"os.remove": os.remove, "os.rmdir": os.rmdir, "shutil.rmtree": shutil.rmtree}[event]
             remove(place)  # type: ignore[operator]
+            self._leased.discard(path)
             if is_link and event != "os.remove":
                 path.unlink()
                 path.mkdir()
@@ -222,7 +271,7 @@ class KeptFiles:
             return
         with self._take_turn():
             place = None if destination is None else self._provide_place(destination)
-            content = source.readlink() if source is not None and is_link else Path(os.fsdecode(src))
+            content = source.resolve() if source is not None and is_link else Path(os.fsdecode(src))
             _move_file(content, place or Path(os.fsdecode(dst)))
             if source is not None and is_link:
                 source.unlink()

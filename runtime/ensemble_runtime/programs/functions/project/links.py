@@ -35,8 +35,11 @@ class Links:
 
     def follow_writes(self, root: Path) -> None:
         """In a server, also keep the files that this process writes although the sample has not."""
-        if self._surroundings.is_serving:
-            KeptFiles(self._describe_places(root), may_lose=self._surroundings.may_lose).install()
+        if not self._surroundings.is_serving:
+            return
+        stored_times = {file.path: file.modified_ns for file in self._index.files}
+        places = self._describe_places(root)
+        KeptFiles(places, may_lose=self._surroundings.may_lose, stored_times=stored_times).install()
 
     def _describe_places(self, root: Path) -> Places:
         caches = []

@@ -14,6 +14,7 @@ import pytest
 from ensemble_runtime.programs.functions.project.kept_files import Places, link_folder, sweep
 
 NAMES = ["a.txt", "b.txt", "stored.txt", "out/c.txt", "out/d.txt"]
+ACTIONS = ["a", "a", "w", "x", "r+", "peek", "peek", "replace", "replace", "draft", "remove", "read", "clear"]
 PROGRAM = """
 import json, os, shutil, sys, tempfile
 from pathlib import Path
@@ -21,12 +22,14 @@ from pathlib import Path
 places, steps = map(json.loads, sys.argv[1:])
 if places:
     from ensemble_runtime.programs.functions.project.kept_files import KeptFiles, Places
-    KeptFiles(Places(**places), may_lose=False).install()
+    KeptFiles(Places(**places), may_lose=False, stored_times={"/project/stored.txt": 0}).install()
 
 def run(action, name, other, text):
-    if action in ("a", "w", "x"):
+    if action in ("a", "w", "x", "r+"):
         with open(name, action) as file:
             file.write(text)
+    elif action == "peek":
+        open(name, "r+").close()
     elif action == "replace":
         os.replace(name, other)
     elif action == "draft":
@@ -53,7 +56,7 @@ print([(name, Path(name).read_text()) for name in sorted(map(str, Path().glob("*
 def draw_steps(draw):
     steps = []
     for number in range(25):
-        action = draw.choice(["a", "a", "w", "x", "replace", "replace", "draft", "remove", "read", "clear"])
+        action = draw.choice(ACTIONS)
         names = NAMES if action not in ("replace", "remove") else [name for name in NAMES if name != "stored.txt"]
         steps.append([action, draw.choice(names), draw.choice(NAMES), str(number)])
     return steps

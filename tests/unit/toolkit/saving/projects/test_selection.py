@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import random
+import sqlite3
 import zipfile
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from ensemble_runtime.config.transforms.functions import AppOptions
 from ensemble_runtime.programs.functions.project.index import Entry, relocate_paths
 from ensemble_runtime.programs.functions.project.private_copy import locate, write_copy
 from support.stored_projects import list_stored, store, write
@@ -89,6 +92,34 @@ def test_output_that_a_library_appends_to_is_left_out(root):
         root, passed=["predictions.csv"], written=["predictions.csv", "downloaded.bin"], read=["downloaded.bin"]
     )
     assert list_stored(index, root) == {"downloaded.bin"}
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "open('logs/feedback.csv', 'a')",
+        "PATH = BASE / 'logs' / 'feedback.csv'\nPATH.open('a', newline='')",
+        "class Store:\n    def add(self):\n        self.path = 'logs/feedback.csv'\n        f.to_csv(self.path, mode='a')",
+    ],
+)
+def test_file_that_another_route_appends_to_keeps_its_past(root, statement):
+    source = f"{statement}\nOLD = 'logs/old.csv'"
+    write(root, {"infer.py": source, "logs/feedback.csv": "customer\n", "logs/old.csv": ""})
+    index, files = store(root, read=["infer.py"], app=AppOptions(path="/predict"))
+    assert list_stored(index, root) == {"infer.py", "logs/feedback.csv"}
+    assert any("earlier rows" in line and "logs/feedback.csv" in line for line in files.lines)
+    assert list_stored(store(root, read=["infer.py"])[0], root) == {"infer.py"}
+
+
+def test_database_that_a_running_service_has_open_is_stored_with_its_latest_rows(root, tmp_path):
+    write(root, {"infer.py": "DATABASE = 'app.db'"})
+    with closing(sqlite3.connect(root / "app.db")) as database:
+        database.executescript(f"pragma journal_mode=wal; create table t (path); insert into t values ('{root}/a')")
+        index, files = store(root, read=["infer.py"])
+    assert list_stored(index, root) == {"infer.py", "app.db"}
+    restore(index, files, tmp_path / "copy")
+    with closing(sqlite3.connect(locate(tmp_path / "copy", str(root / "app.db")))) as database:
+        assert database.execute("select path from t").fetchall() == [(f"{root}/a",)]
 
 
 def test_patterns_override_the_defaults_but_only_its_own_name_stores_a_secret(root):
