@@ -81,9 +81,15 @@ def read_function_records(
     for batch in read_records(source, options.text_format, warn, known):
         if batch.read_columns is None:
             batch = _name_values(batch, server.record_keys)
-        if options.columns or hidden:
+        if options.columns or hidden or (is_csv and _has_other_spellings(batch, server)):
             batch = _select_keys(batch, map_keys)
         yield _parse_cells(batch, json_columns) if json_columns else batch
+
+
+def _has_other_spellings(batch: RecordBatch, server: ServedModel) -> bool:
+    if batch.read_columns is None:  # the names of its folders have added columns
+        return True
+    return any(key != name for key, name in find_columns(server.record_keys, batch.read_columns()).items())
 
 
 def _list_known_columns(server: ServedModel) -> KnownColumns:
@@ -116,10 +122,15 @@ def _name_values(batch: RecordBatch, keys: Sequence[str]) -> RecordBatch:
 def _map_keys(
     keys: Sequence[str], server: ServedModel, chosen: Sequence[str], hidden: Sequence[str], *, is_table: bool
 ) -> dict[str, str]:
-    """Return the keys to send, each with its name in the file. `--columns` may stand for the sample's by position."""
+    """Return the keys to send, each with its name in the file. `--columns` may stand for the sample's by position.
+
+    As in a request, a CSV header may spell a key of the sample differently.
+    """
+    spelled = find_columns(server.record_keys, keys) if is_table else {}
+    sample_keys = {name: key for key, name in spelled.items()}
     if not chosen:
-        omitted = set(find_columns(hidden, keys).values()).difference(server.record_keys)
-        return {key: key for key in keys if key not in omitted}
+        omitted = set(find_columns(hidden, keys).values()).difference(server.record_keys, sample_keys)
+        return {sample_keys.get(name, name): name for name in keys if name not in omitted}
     spellings = find_columns(chosen, keys)
     missing = [name for name in chosen if name not in spellings]
     if missing and is_table:

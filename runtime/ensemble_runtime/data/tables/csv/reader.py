@@ -18,6 +18,7 @@ from ensemble_runtime.data.tables.csv.dates import DateSpeller
 from ensemble_runtime.data.tables.csv.header import HEAD_LINES, find_header
 from ensemble_runtime.data.tables.csv.numbers import DecimalMarkDetector, PlainNumbers, cast_numbers
 from ensemble_runtime.data.tables.csv.rows import Rows, RowSplitter, join_rows
+from ensemble_runtime.data.tables.csv.totals import TotalsDetector
 from ensemble_runtime.data.tables.parsing import (
     NULL_WORDS,
     TextColumns,
@@ -127,11 +128,12 @@ class CsvReader(TableReader):
         if self._first_rows is None:
             return
         count = 0
+        totals = TotalsDetector()
         for rows in chain([self._first_rows], self._batches):
             count += len(rows.numbers) + len(rows.errors)
             if self._max_rows is not None and count > self._max_rows:
                 raise DataError(f"{self.source}: expected at most {self._max_rows} rows; send several requests")
-            yield self._convert_rows(rows, selection)
+            yield totals.reject_totals(self._convert_rows(rows, selection), rows)
 
     def _make_detector(self) -> DecimalMarkDetector:
         return DecimalMarkDetector(self.source, points_may_group=self._header.delimiter != ",")

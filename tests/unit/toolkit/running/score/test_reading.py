@@ -66,6 +66,15 @@ def test_rows_between_two_stray_quotes_are_reported(score: Any) -> None:
     assert "lines 2 to 4 look like rows" in score()["stderr"]
 
 
+def test_row_of_totals_is_a_bad_row_unless_it_lacks_the_sums(score: Any) -> None:
+    rows = "".join(f"x,{row},2\n" for row in range(100))
+    write("1.csv", f"kind,a,b\n{rows}Total,7,2\n")
+    write("2.csv", f"kind,a,b\n{rows}Total,4950,200\n")
+    write("3.csv", f"kind,a,b\n{rows}x,4950,200\n")
+    assert [(file["rows"], file["badRows"]) for file in score()["files"]] == [(101, 0), (100, 1), (101, 0)]
+    assert "line 102 holds totals" in Path("out/_errors.jsonl").read_text()
+
+
 def test_later_decimal_comma_cannot_change_the_mark_within_a_file(score: Any) -> None:
     write("a.csv", "a,b\n" + "1.234,1\n" * 100 + '"1,5",1\n')
     with pytest.raises(DataError, match="different decimal marks"):

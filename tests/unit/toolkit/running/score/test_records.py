@@ -179,3 +179,10 @@ def test_batches_follow_the_speed_of_the_function(is_vectorized, call_seconds, r
     for _ in range(10):
         sizer.record(sizer.rows, call_seconds + sizer.rows * row_seconds)
     assert sizer.rows in expected
+
+
+def test_header_in_another_case_has_the_keys_of_the_sample_and_totals_are_no_record():
+    Path("rows.csv").write_text("Shop,N\n" + "".join(f"shop-{row},{row}\n" for row in range(40)) + "Total,780\n")
+    runner = CountingRunner()
+    run_once(runner, max_errors=1)
+    assert sorted(runner.calls) == list(range(40))
