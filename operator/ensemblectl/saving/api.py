@@ -59,6 +59,7 @@ def save(
     predict: Callable[[Any], Any] | str | None = None,
     app: Any = None,
     path: str | None = None,
+    method: str | None = None,
     headers: Mapping[str, str] | None = None,
     rule: str | None = None,
     weights: Mapping[str, float] | Sequence[float] | None = None,
@@ -105,6 +106,7 @@ def save(
         app: In place of `predict`, a WSGI or an ASGI app of a project, such as ``app:app`` or ``app:create_app()``.
             It may also be the object, if an importable module holds it.
         path: The route of `app` to which each record of `data` is posted.
+        method: That of these requests. It is POST, or else GET, which sends a record as the query.
         headers: Those of these requests. Content-Type decides how a record is encoded, and is JSON by default.
             ``$NAME`` in a value stands for an environment variable.
         rule: Without `combine`, a built-in rule. The default is the mean.
@@ -126,7 +128,7 @@ def save(
     """
     has_rule = rule is not None or weights is not None
     has_function = any(function is not None for function in (predict, combine, postprocess))
-    app_options = _read_app(app, path, headers, has_conflict=any((has_function, has_rule, batched, explain)))
+    app_options = _read_app(app, path, method, headers, has_conflict=any((has_function, has_rule, batched, explain)))
     last_function = _choose_last_function(combine, postprocess, predict, has_rule=has_rule)
     destination = Path(folder).expanduser()
     options = Options(include, exclude, batched=batched, verify=verify, explain=explain, manifest=manifest)
@@ -158,16 +160,16 @@ def save(
 
 
 def _read_app(
-    app: Any, path: str | None, headers: Mapping[str, str] | None, *, has_conflict: bool
+    app: Any, path: str | None, method: str | None, headers: Mapping[str, str] | None, *, has_conflict: bool
 ) -> AppOptions | None:
     """Return how records are posted to a web app, if there is one."""
-    if app is None and (path is not None or headers):
-        raise SaveError("--path and --header describe the requests to a web app; name it with --app")
+    if app is None and (path is not None or method is not None or headers):
+        raise SaveError("--path, --method and --header describe the requests to a web app; name it with --app")
     if app is None:
         return None
     if has_conflict:
         raise SaveError("`app` is the whole ensemble; remove any other function or rule, `batched` and `explain`")
-    return read_app_options(path, headers or {})
+    return read_app_options(path, headers or {}, method)
 
 
 def _find_entry(

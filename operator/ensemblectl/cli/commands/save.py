@@ -30,6 +30,9 @@ def save(
     path: Annotated[
         str | None, typer.Option(metavar="ROUTE", help="The route of --app to which each record is posted.")
     ] = None,
+    method: Annotated[
+        str | None, typer.Option(metavar="GET|POST", help="GET sends each record as the query. Default: POST.")
+    ] = None,
     header: Annotated[
         list[str] | None,
         typer.Option(metavar="'NAME: VALUE'", help="A header of those requests, such as Content-Type. Repeatable."),
@@ -68,6 +71,7 @@ def save(
         predict=predict,
         app=web_app,
         path=path,
+        method=method,
         headers=parse_headers(header or ()),
         batched=batched,
         verify=not no_verify,

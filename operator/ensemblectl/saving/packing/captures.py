@@ -12,7 +12,7 @@ from types import FunctionType
 from typing import Any
 
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.packing.credentials import MAX_SCANNED_BYTES, CredentialScan
+from ensemblectl.saving.packing.credentials import CredentialScan
 from ensemblectl.saving.packing.outside import OpenedFiles, select_user_files
 from ensemblectl.saving.packing.user_code import list_names, read_source_lines, walk_code
 from ensemblectl.saving.packing.variables import classify_variables
@@ -86,9 +86,11 @@ class Captures:
         with zipfile.ZipFile(path) as wheel:
             for entry in wheel.infolist():
                 name = entry.filename
-                if name in self.included or entry.file_size >= MAX_SCANNED_BYTES or ".dist-info/" in name:
+                if name in self.included or ".dist-info/" in name:
                     continue
-                if line := self._credentials.find_line(wheel.read(entry), Path(name).suffix):
+                with wheel.open(entry) as file:
+                    line = self._credentials.find_line(file, Path(name).suffix)
+                if line is not None:
                     raise SaveError(
                         f"{name}, line {line}: got what looks like a secret, in a package that the folder would hold; "
                         f"read it from an environment variable, or store it with include={[name]}"

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
+from typing import IO
 
-MAX_SCANNED_BYTES = 2**20
 MAX_CONFIGURATION_CHARACTERS = 2**16
 """A longer text is a vocabulary or a table, in which "password" or "data" is only a word."""
 
+_SMALL_FILE_BYTES = 2**20
+_CHUNK_BYTES = 2**17
+_OVERLAP_BYTES = 2**10
 _QUOTED_SUFFIXES = (".py", ".json", ".jsonl", ".ipynb", ".toml")
 _PROSE_SUFFIXES = (".csv", ".tsv", ".html")
 _MAX_CHARACTERS = 8192
@@ -25,13 +28,20 @@ _KEY_NAME = re.compile(
     r"(token|credentials?|(api|access|account|auth|client|license|private|secret|service|signing)[-_]?key)$",
     re.IGNORECASE,
 )
+_SIGNING_KEY_NAME = re.compile(r"(secret|signing)[-_]?key$", re.IGNORECASE)
+"""A framework signs its sessions with it, and it may have any characters."""
+_EXAMPLE_VALUE = re.compile(
+    r"(?<![a-z])(change-?(me|this)?|dev|dummy|example|placeholder|test(s|ing)?|your)(?![a-z\d])", re.IGNORECASE
+)
 _INTENT_NAME = re.compile(r"(?<![a-z])(change|forgot|forgotten|lost|recover|reset|update|wrong)(?![a-z])", re.I)
 _KEY = re.compile(r"(?=.*\d)[\w.+/=:~-]{8,}|[A-Za-z]{20,}", re.ASCII)
 """It excludes words, and a tokenizer's special tokens such as `<|endoftext|>`."""
 _REFERENCE = re.compile(r"[A-Z]+(_[A-Z]+)+|\$\w+|.*\{.*\}.*|[<\[%$].*[>\])]s?|\W*|(?i:true|false|none|null)|.*: ")
 """The name of a variable, a template, a prompt or an empty value stands where a secret would."""
 _KNOWN_FORMS = re.compile(
-    r"""://[\w.%+-]*:(?!\$|%s|%\()[!#-&(-.0-;=?A-z|~]+@  # a URL with a password
+    r"""://[\w.%+-]*:(?!\$|%s|%\(|\[\w+\]@)              # a URL with a password
+      (?!(?i:(your|my|db)?[-_]?pass(word|wd)?|pwd?|x+|\*+|\.+)@)  # but not the example of a manual
+      [!#-&(-.0-;=?A-z|~]+@
     | -----BEGIN[ A-Z]*PRIVATE[ ]KEY
     | \b(AKIA|ASIA)[A-Z0-9]{16}\b                        # AWS
     | \bAIza[\w-]{35}                                    # Google
@@ -42,6 +52,14 @@ _KNOWN_FORMS = re.compile(
     """,
     re.VERBOSE | re.ASCII,
 )
+# fmt: off
+_ANCHORS = (
+    b"://", b"-----BEGIN", b"AKIA", b"ASIA", b"AIza", b"hf_", b"gho_", b"ghp_", b"ghs_", b"ghu_", b"github_pat_",
+    b"sk-", b"k_live_", b"xoxb-", b"xoxp-", b"glpat-", b"Bearer ", b"hooks.slack", b".eyJ",
+    b"word=", b"WORD=", b"wd=", b"WD=", b"key=", b"Key=", b"KEY=",
+)
+"""Each form above and below has one of these. A search for them is much faster than one for the forms."""
+# fmt: on
 _CONNECTION_PASSWORD = re.compile(r"""=[^\s=;(),]+[ ;&](?:password|pwd|accountkey)=(?![$%<?*])[^\s;&"'{]+""", re.I)
 _ASSIGNMENT = re.compile(
     r"""(?<![\w-])(?P<name>[\w-]{3,64}+)
@@ -89,6 +107,9 @@ def _is_named_credential(name: str, value: str) -> bool:
         is_label = _INTENT_NAME.search(name) and not re.search(r"\d", value)  # as in a table of a support desk
         is_working_folder = name == "PWD" and value.startswith("/")
         return not (is_label or is_working_folder or _REFERENCE.fullmatch(value))
+    if _SIGNING_KEY_NAME.search(name) and not _KEY.fullmatch(value):
+        is_stand_in = _REFERENCE.fullmatch(value) or _EXAMPLE_VALUE.search(value)
+        return len(value) >= _MIN_KEY_CHARACTERS and not is_stand_in
     if not _KEY.fullmatch(value):
         return False
     is_generated_constant = name.endswith("KEY") and not _is_word(value) and not is_harmless("", value)
@@ -142,14 +163,33 @@ class CredentialScan:
         """Return the name or the place of each credential."""
         return self._names | {place for text, place in self._places.items() if text not in self._named_values}
 
-    def find_line(self, content: bytes, suffix: str) -> int | None:
+    def find_line(self, file: IO[bytes], suffix: str) -> int | None:
         """Return the number of the first line of a file that has a credential. A pickle or a table may have one too."""
+        content = file.read(-1 if suffix == ".py" else _SMALL_FILE_BYTES)
+        if len(content) == _SMALL_FILE_BYTES and suffix != ".py":
+            return self._find_line_in_chunks(content, file)
         text = content.decode("latin-1")
         positions = list(self._find_keys(text))
         is_configuration = len(text) <= MAX_CONFIGURATION_CHARACTERS and suffix not in _PROSE_SUFFIXES
         if "\0" not in text and (is_configuration or suffix == ".py"):
             positions += (match.start() for match in _find_assignments(text, needs_quotes=suffix in _QUOTED_SUFFIXES))
         return text.count("\n", 0, min(positions)) + 1 if positions else None
+
+    def _find_line_in_chunks(self, start: bytes, file: IO[bytes]) -> int | None:
+        """Search a file that may have gigabytes of weights. `start` has been read from it."""
+        anchors = [*_ANCHORS, *(known.encode("latin-1", "replace") for known in self._known)]
+        chunk = start
+        line = 1
+        while True:
+            if any(anchor in chunk for anchor in anchors):
+                position = min(self._find_keys(chunk.decode("latin-1")), default=None)
+                if position is not None:
+                    return line + chunk.count(b"\n", 0, position)
+            following = file.read(_CHUNK_BYTES)
+            if not following:
+                return None
+            line += chunk[:-_OVERLAP_BYTES].count(b"\n")
+            chunk = chunk[-_OVERLAP_BYTES:] + following
 
     def _find_keys(self, text: str) -> Iterator[int]:
         """Yield the positions of the credentials that need no name to be recognized."""

@@ -25,6 +25,7 @@ from ensemblectl.saving.reading.project import UsedPaths
 _MAX_PATHS = 4096
 _SYSTEM_FOLDERS = ("/dev", "/proc", "/sys", "/etc/localtime", "/etc/ssl")
 _LIBRARY_FOLDERS = {"__pycache__", "zoneinfo"}
+_DOWNLOAD_FOLDERS = {".cache", "gensim-data", "nltk_data", "scikit_learn_data", "stanza_resources"}
 _DATABASE_SUFFIXES = ("", "-wal", "-journal")
 
 Stamp = tuple[tuple[int, int] | None, ...]
@@ -106,8 +107,10 @@ def _is_lasting(path: Path) -> bool:
 
 
 def is_cache_file(path: Path) -> bool:
-    """Return whether a file is in the cache of a library."""
-    return any(part == ".cache" or part.startswith("models--") for part in path.parts)
+    """Return whether a file is among the downloads of a library, which do not change however often it reads them."""
+    nltk_folders = filter(os.path.isabs, os.environ.get("NLTK_DATA", "").split(os.pathsep))
+    is_in_named_folder = any(part in _DOWNLOAD_FOLDERS or part.startswith("models--") for part in path.parts)
+    return is_in_named_folder or any(map(path.is_relative_to, nltk_folders))
 
 
 @contextmanager

@@ -1,11 +1,15 @@
-"""Reads the arguments that name a web app, and recognizes a web app or one of its views behind `predict`."""
+"""Reads the arguments that name a web app, and recognizes the usual mistakes in them."""
 
 from __future__ import annotations
 
+import ast
 import inspect
 import os
 import re
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from http import HTTPStatus
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -14,7 +18,9 @@ from pydantic import ValidationError
 
 from ensemble_runtime.config.transforms.functions import FORM_TYPE, JSON_TYPE, MULTIPART_TYPE, AppOptions
 from ensemble_runtime.programs.functions.apps.interfaces import has_app_arguments
-from ensemble_runtime.programs.functions.project.entry import list_apps
+from ensemble_runtime.programs.functions.apps.posting import NO_BODY, AppResponseError, get_method
+from ensemble_runtime.programs.functions.project.entry import UI_FRAMEWORKS, describe_ui_framework, list_apps
+from ensemble_runtime.programs.functions.project.index import Entry
 from ensemblectl.data.files import read_bytes
 from ensemblectl.data.readers.opening import open_content
 from ensemblectl.data.sources import Source
@@ -25,6 +31,12 @@ from ensemblectl.saving.reading.data_files import DataFiles, read_data
 _VARIABLE = re.compile(r"\$\{?(\w+)")
 _CREDENTIAL_HEADERS = ("authorization", "cookie", "proxy-authorization")
 _REQUEST_ARGUMENTS = ("request", "req")
+_QUERY = re.compile(r"""\??[^\s,;=&"{\[]+=""")
+_MAX_QUERY_CHARACTERS = 4096
+_HOST_ERROR = re.compile(rb"invalid host|host .* not trusted", re.IGNORECASE)
+"""The messages of Starlette and of Werkzeug."""
+_WEB_FRAMEWORKS = ("django", "fastapi", "flask", "starlette")
+"""With one of these, a module may mount a UI in a real web app."""
 
 
 def parse_headers(lines: Sequence[str]) -> dict[str, str]:
@@ -42,11 +54,11 @@ def parse_headers(lines: Sequence[str]) -> dict[str, str]:
     return headers
 
 
-def read_app_options(path: str | None, headers: Mapping[str, str]) -> AppOptions:
+def read_app_options(path: str | None, headers: Mapping[str, str], method: str | None = None) -> AppOptions:
     """Return how records are posted.
 
     Raises:
-        SaveError: The path is missing, or a header is invalid or holds a credential.
+        SaveError: The path is missing, the method is unknown, or a header is invalid or holds a credential.
     """
     if not path:
         raise SaveError("--app needs --path, the route to which your clients post, such as /predict")
@@ -56,7 +68,11 @@ def read_app_options(path: str | None, headers: Mapping[str, str]) -> AppOptions
         if is_credential and not _VARIABLE.search(value):
             remedy = f"name an environment variable instead, in single quotes, as in '{name}: $APP_KEY'"
             raise SaveError(f"--header: the folder would hold the value of {name}; {remedy}")
-    content_type = values.pop("content-type", JSON_TYPE)
+    content_type = values.pop("content-type", None) or JSON_TYPE
+    if (method or "POST").upper() not in ("GET", "POST"):
+        raise SaveError(f"--method: got '{method}', expected GET or POST")
+    if method is not None and method.upper() == "GET":
+        content_type = NO_BODY
     if content_type.lower().startswith((FORM_TYPE, MULTIPART_TYPE)):
         content_type = content_type.lower().partition(";")[0].strip()
     target = re.sub(r"^https?://[^/]*", "", path.strip())
@@ -82,16 +98,79 @@ def check_header_variables(options: AppOptions | None) -> None:
 def read_bodies(path: Path, options: AppOptions) -> DataFiles:
     """Return the records of `data`. For a media type such as text/csv, each line is a body as it is.
 
+    For GET, the lines may be queries.
+
     Raises:
         EnsembleError: The records cannot be read.
     """
     has_fields = options.posts_json or options.content_type in (FORM_TYPE, MULTIPART_TYPE)
+    if get_method(options) == "GET":
+        has_fields = not _has_queries(path)
     if has_fields or path.is_dir():
         return read_data(path, is_batched=False)
     source = Source.from_bytes(read_bytes(path), str(path))
     with source.open_stream() as stream:
         lines = open_content(stream, source.name, None, is_streamed=True).lines
-        return DataFiles([path], [line.rstrip("\r\n") for line in lines if line.strip()])
+        texts = [line.rstrip("\r\n") for line in lines if line.strip()]
+    return DataFiles([path], texts)
+
+
+def _has_queries(path: Path) -> bool:
+    with suppress(OSError), path.open(errors="replace") as file:
+        return _QUERY.match(file.readline(_MAX_QUERY_CHARACTERS)) is not None
+    return False
+
+
+def advise_on_response(error: BaseException | None, options: AppOptions | None) -> str | None:
+    """Return the option that remedies an app's error response, if its cause is evident."""
+    if not isinstance(error, AppResponseError) or options is None:
+        return None
+    response = error.response
+    other_method = "POST" if get_method(options) == "GET" else "GET"
+    if response.status == HTTPStatus.METHOD_NOT_ALLOWED and other_method in response.find_header(b"allow"):
+        return f"the route takes {other_method}, so pass --method {other_method}"
+    if response.status != HTTPStatus.BAD_REQUEST or "host" in options.headers:
+        return None
+    host = _find_django_host()
+    if host is None and not _HOST_ERROR.search(response.body):
+        return None
+    return f"the app does not allow the host localhost, so pass --header 'Host: {host or 'NAME'}' with its public name"
+
+
+def _find_django_host() -> str | None:
+    """Return a name that Django allows, if the app is Django's and does not allow localhost."""
+    if "django.http.request" not in sys.modules:
+        return None
+    settings = sys.modules["django.conf"].settings
+    if not settings.configured or (settings.DEBUG and not settings.ALLOWED_HOSTS):
+        return None
+    if sys.modules["django.http.request"].validate_host("localhost", settings.ALLOWED_HOSTS):
+        return None
+    return str(next(iter(settings.ALLOWED_HOSTS), "NAME")).removeprefix(".")
+
+
+def reject_ui_script(entry: Entry) -> None:
+    """Raise `SaveError` if the app is a UI of Gradio or Streamlit. Its import could start their server, and not end."""
+    if entry.app is None:
+        return
+    module = _parse_module(entry)
+    imported = set()
+    for node in ast.walk(module):
+        if isinstance(node, ast.Import):
+            imported.update(alias.name.partition(".")[0] for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            imported.add((node.module or "").partition(".")[0])
+    frameworks = imported.intersection(UI_FRAMEWORKS)
+    if frameworks and imported.isdisjoint(_WEB_FRAMEWORKS):
+        raise SaveError(f"app: {describe_ui_framework(min(frameworks))}")
+
+
+def _parse_module(entry: Entry) -> ast.Module:
+    """Return the syntax tree of the entry's module, or an empty one."""
+    for folder in entry.import_paths:
+        with suppress(OSError, SyntaxError, ValueError):
+            return ast.parse(Path(folder, f"{entry.module.replace('.', '/')}.py").read_bytes())
+    return ast.Module([], [])
 
 
 def suggest_app(function: Any, modules: Iterable[ModuleType]) -> str | None:

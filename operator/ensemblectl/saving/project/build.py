@@ -35,6 +35,7 @@ from ensemblectl.saving.observing.predict.varying import find_process_keys, find
 from ensemblectl.saving.observing.results import compute_results, have_same_results
 from ensemblectl.saving.observing.tracing import ProgramTrace, SampleBudget, trace_run
 from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.project.differences import ResultMismatchError, explain_by_files
 from ensemblectl.saving.project.discovery import RELOADED, FoundModel, ModelFinder
 from ensemblectl.saving.project.messages import NO_MEMBER, BuildRequest
 from ensemblectl.saving.project.module_loading import LoadingWatch
@@ -88,18 +89,19 @@ def build_project(build: BuildRequest) -> SaveReport:
     contents = build.survey.accesses.history.contents
     rehearsal = Surroundings(build.paths.external, build.paths.written, contents=contents)
     progress.show("importing the stored copy", is_slow=True)
-    try:
-        root = load_project(build.files, build.variables.defaults, rehearsal)
-        loading = LoadingWatch(root)
-        start_project_app()
-        loading.mark_started(is_app=build.survey.entry.app is not None)
-    except Exception as error:  # the user's code may raise anything
-        cause = str(error) if isinstance(error, EnsembleError) else summarize_error(error)
-        raise ReproductionError(f"the stored copy cannot be imported: {cause}") from error
+    with explain_by_files(build):
+        try:
+            root = load_project(build.files, build.variables.defaults, rehearsal)
+            loading = LoadingWatch(root)
+            start_project_app()
+            loading.mark_started(is_app=build.survey.entry.app is not None)
+        except Exception as error:  # the user's code may raise anything
+            cause = str(error) if isinstance(error, EnsembleError) else summarize_error(error)
+            raise ReproductionError(f"the stored copy cannot be imported: {cause}") from error
 
-    finder = ModelFinder(root, is_enabled=list(build.request.members) != [NO_MEMBER])
-    run_copy = _record_copy if build.survey.ledger.has_side_effects else _compare_copy
-    copy = run_copy(build, finder, progress)
+        finder = ModelFinder(root, is_enabled=list(build.request.members) != [NO_MEMBER])
+        run_copy = _record_copy if build.survey.ledger.has_side_effects else _compare_copy
+        copy = run_copy(build, finder, progress)
     obstacles = _list_obstacles(copy.models, build)
     copy = replace(copy, loading=loading, ineligible=frozenset(obstacles))
     opened = {name for name, obstacle in obstacles.items() if obstacle in (build.obstacle, _NOT_NAMED, RELOADED)}
@@ -210,7 +212,7 @@ def _compare_result(
     pair = [each.mask(reference.varying) for each in (expected, result)]
     # On a GPU, two processes may choose other kernels. The planned records are compared again, with their noise.
     if not have_same_results(pair[:1], pair[1:]) and not devices.may_use_gpu():
-        raise ReproductionError(f"the stored copy gives another result than the project for record {position + 1}")
+        raise ResultMismatchError(pair[0], pair[1], row=row, position=position)
     return reference
 
 

@@ -26,7 +26,7 @@ from ensemblectl.saving.observing.predict.reference import ReferenceResults
 from ensemblectl.saving.observing.predict.varying import find_process_keys, find_varying_keys
 from ensemblectl.saving.observing.results import have_same_results
 from ensemblectl.saving.progress import Progress
-from ensemblectl.saving.project.apps import read_bodies
+from ensemblectl.saving.project.apps import read_bodies, reject_ui_script
 from ensemblectl.saving.project.build import build_project, describe_failure_with_members
 from ensemblectl.saving.project.files.in_place import WrittenFiles
 from ensemblectl.saving.project.messages import NO_MEMBER, BuildRequest, Request, Survey
@@ -175,6 +175,7 @@ def _check_request(request: Request) -> None:
     if request.root.is_relative_to(request.destination.resolve()):
         raise SaveError(f"{request.destination} holds the project itself; save into a new folder, such as `ensemble`")
     read_argument(request.manifest)
+    reject_ui_script(request.entry)
 
 
 def _adopt_reference(survey: Survey, live: ReferenceResults, rows: Sequence[int] | None) -> Survey:

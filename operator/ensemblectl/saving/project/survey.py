@@ -37,7 +37,7 @@ from ensemblectl.saving.observing.results import compute_results, name_program
 from ensemblectl.saving.packing.installed import read_installation
 from ensemblectl.saving.packing.user_code import is_user_module, is_user_source, select_installed
 from ensemblectl.saving.progress import Progress
-from ensemblectl.saving.project.apps import check_header_variables, suggest_app
+from ensemblectl.saving.project.apps import advise_on_response, check_header_variables, suggest_app
 from ensemblectl.saving.project.diversion import Diversion
 from ensemblectl.saving.project.files.access import Accesses, AccessRecorder
 from ensemblectl.saving.project.files.rules import is_log
@@ -115,7 +115,8 @@ def _describe_failure(error: SaveError, entry: Entry) -> str:
     suggestion = suggest_app(unwrap_function(get_project_function()), list_user_modules())
     if entry.app is None and suggestion is not None:
         return suggestion
-    return f"{error}{_locate(error.__cause__)}"
+    advice = advise_on_response(error.__cause__, entry.app)
+    return f"{error}{_locate(error.__cause__)}" if advice is None else f"{error}; {advice}"
 
 
 def _run_sample(

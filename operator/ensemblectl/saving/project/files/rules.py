@@ -16,6 +16,7 @@ _MIB = 2**20
 _LARGE_FILE_BYTES = 8 * _MIB
 _LARGE_COLLECTION_BYTES = 16 * _MIB
 _MIN_COLLECTION_FILES = 100
+_MIN_INPUT_ARRAYS = 16
 _PEER_SIZE_RATIO = 10
 """A file up to this multiple of an opened one with a like name is probably that of another region or language."""
 
@@ -70,6 +71,7 @@ _MODEL_SUFFIXES = frozenset((
 ))
 _SERIALIZED_SUFFIXES = frozenset((".pkl", ".pickle", ".bin", ".npy", ".npz", ".h5", ".hdf5", ".skops", ".gguf"))
 # fmt: on
+_ARRAY_SUFFIXES = frozenset((".npy", ".npz"))
 _DATA_WORD = re.compile(r"(?<![a-z])(data|datasets?|raw|train|training|inputs?)(?![a-z])")
 _MODEL_WORD = re.compile(r"model|weight|checkpoint|ckpt|fold|embed|vocab|index")
 
@@ -128,6 +130,26 @@ def may_be_model(path: PurePath) -> bool:
         return False
     is_serialized = path.suffix in _SERIALIZED_SUFFIXES and not _may_be_data(path)
     return is_serialized or path.suffix in _MODEL_SUFFIXES or _MODEL_WORD.search(path.as_posix().lower()) is not None
+
+
+def select_input_arrays(
+    paths: Collection[PurePath], opened: Collection[PurePath], sent: Collection[str]
+) -> set[PurePath]:
+    """Return the arrays that are probably inputs, and no part of a model. Paths are relative.
+
+    Args:
+        sent: The suffixes of the files that the sample's records name.
+    """
+    folders = defaultdict(list)
+    for path in paths:
+        if path.suffix in _ARRAY_SUFFIXES and not _MODEL_WORD.search(path.as_posix().lower()):
+            folders[path.parent, path.suffix].append(path)
+    selected = set()
+    for (_, suffix), arrays in folders.items():
+        is_collection = suffix in sent or len(arrays) >= _MIN_INPUT_ARRAYS
+        if is_collection and set(arrays).isdisjoint(opened):
+            selected.update(arrays)
+    return selected
 
 
 def select_peers(paths: Collection[PurePath], opened: Collection[PurePath]) -> set[PurePath]:

@@ -12,12 +12,13 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from ensemblectl.saving.errors import SaveError
-from ensemblectl.saving.packing.credentials import MAX_SCANNED_BYTES, CredentialScan, is_harmless
+from ensemblectl.saving.packing.credentials import CredentialScan, is_harmless
 from ensemblectl.saving.project.files.rules import Reason, is_credential
 from ensemblectl.saving.project.files.selection import FileSelection, Patterns, Usage
 from ensemblectl.saving.project.files.texts import read_text
 from ensemblectl.util.messages import format_names
 
+_MAX_SETTINGS_BYTES = 2**20
 _SETTING = re.compile(
     r"""^[ \t]*(?P<comment>\#[ \t]*)?(?:export[ ]+)?(?P<name>[A-Za-z_][\w.-]*)[ \t]*[=:][ \t]*
     (?P<quote>["']?)(?P<value>.*?)(?P=quote)(?:[ \t]+\#.*)?[ \t\r]*$""",
@@ -63,10 +64,10 @@ def _has_credential_name(path: Path) -> bool:
 
 
 def _find_secret_line(path: Path, scan: CredentialScan) -> int | None:
-    content = path.read_bytes() if path.stat().st_size < MAX_SCANNED_BYTES else b""
-    line = scan.find_line(content, path.suffix)
-    if line is None and _has_credential_name(path):
-        return _find_doubtful_line(content.decode(errors="replace"), path.parent)
+    with path.open("rb") as file:
+        line = scan.find_line(file, path.suffix)
+    if line is None and _has_credential_name(path) and path.stat().st_size < _MAX_SETTINGS_BYTES:
+        return _find_doubtful_line(path.read_bytes().decode(errors="replace"), path.parent)
     return line
 
 

@@ -156,11 +156,14 @@ class _Selector:
         """Return the files that no record is likely to open. They may be private, and a server reports a mistake."""
         usage = self._usage
         relative = {path: path.relative_to(folder) for path in paths}
-        peers = rules.select_peers(relative.values(), [relative[path] for path in filter(usage.has_read, paths)])
+        opened = {relative[path] for path in filter(usage.has_read, paths)}
+        peers = rules.select_peers(relative.values(), opened)
+        inputs = rules.select_input_arrays(relative.values(), opened, {path.suffix for path in usage.samples})
         unrelated = set()
         for path, name in relative.items():
             is_in_used_folder = any(folder / parent in usage.read for parent in name.parents[:-1])
-            if not (usage.has_read(path) or is_in_used_folder or name in peers or rules.may_be_model(name)):
+            may_be_model = rules.may_be_model(name) and name not in inputs
+            if not (usage.has_read(path) or is_in_used_folder or name in peers or may_be_model):
                 unrelated.add(path)
 
         # A module that a later record imports may name further files.

@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import mimetypes
 import os
+import re
 import zlib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 from ensemble_runtime.config.transforms.functions import FORM_TYPE, MULTIPART_TYPE, AppOptions
 from ensemble_runtime.data.tables.json_values import dump_json
@@ -18,12 +19,25 @@ from ensemble_runtime.programs.transforms.http_requests import HttpRequest
 
 _ADDRESS = ("127.0.0.1", 8000)
 _SHOWN_CHARACTERS = 300
+NO_BODY = ""
+"""The content type of an app that predicts on GET, and gets each record as the query."""
+_MARKUP = re.compile(r"<(style|script)\b.*?</\1>|<[!/a-z][^<>]*>", re.DOTALL | re.IGNORECASE)
+_MAX_PAGE_CHARACTERS = 2**16
 _MOVED_STATUSES = (301, 307, 308)
 """The app has not handled the record, as when the path lacks a slash. With 302 or 303, it has."""
 
 
 class AppResponseError(RuntimeError):
     """The app has responded to a record with an error."""
+
+    def __init__(self, message: str, response: WholeResponse) -> None:
+        super().__init__(message)
+        self.response = response
+
+
+def get_method(options: AppOptions) -> str:
+    """Return the HTTP method with which an app gets a record."""
+    return "GET" if options.content_type == NO_BODY else "POST"
 
 
 class AppFunction:
@@ -36,26 +50,41 @@ class AppFunction:
     def __call__(self, record: Any) -> Any:
         response = self.app.fetch(self._build_request(record))
         text = _decode_body(response)
+        route = f"{get_method(self._options)} {self._options.path}"
         if response.status in _MOVED_STATUSES:
             target = response.find_header(b"location")
-            raise AppResponseError(f"POST {self._options.path} is redirected to {target}; pass that as --path")
+            raise AppResponseError(f"{route} is redirected to {target}; pass that as --path", response)
         if response.status >= 400:
+            if "html" in response.find_header(b"content-type"):
+                text = _MARKUP.sub(" ", text[:_MAX_PAGE_CHARACTERS])
             shown = " ".join(text.split())[:_SHOWN_CHARACTERS]
-            raise AppResponseError(f"POST {self._options.path} has got the status {response.status}: {shown}")
+            raise AppResponseError(f"{route} has got the status {response.status}: {shown}", response)
         try:
             return json.loads(text)
         except ValueError:  # such as the HTML page of a form
             return response.find_header(b"location") or text
 
     def _build_request(self, record: Any) -> HttpRequest:
-        body, content_type = _encode_body(record, self._options)
         headers = {"host": "localhost", "accept": "*/*"}
         # A credential is the name of a variable, so that the folder does not hold it.
         headers |= {name: os.path.expandvars(value) for name, value in self._options.headers.items()}
-        headers |= {"content-type": content_type, "content-length": str(len(body))}
-        encoded = [(name.encode(), value.encode()) for name, value in headers.items()]
         path, query = self._options.split_target()
-        return HttpRequest("POST", path, query, "1.1", encoded, body, _ADDRESS, _ADDRESS, "http")
+        method = get_method(self._options)
+        if method == "GET":
+            body = b""
+            query = b"&".join(filter(None, [query, _encode_query(record)]))
+        else:
+            body, content_type = _encode_body(record, self._options)
+            headers |= {"content-type": content_type, "content-length": str(len(body))}
+        encoded = [(name.encode(), value.encode()) for name, value in headers.items()]
+        return HttpRequest(method, path, query, "1.1", encoded, body, _ADDRESS, _ADDRESS, "http")
+
+
+def _encode_query(record: Any) -> bytes:
+    """A text is a query already."""
+    if isinstance(record, str):
+        return quote(record.removeprefix("?"), safe="/?=&%:@+,;[]").encode()
+    return urlencode(_list_fields(record)).encode()
 
 
 def _encode_body(record: Any, options: AppOptions) -> tuple[bytes, str]:

@@ -32,6 +32,7 @@ from ensemble_runtime.programs.functions.process.event_loop import run_awaitable
 from ensemble_runtime.programs.functions.project.index import Entry
 
 _OWN_PACKAGES = ("ensemble_operator", "ensemble_runtime", "ensemblectl")
+UI_FRAMEWORKS = ("gradio", "streamlit")
 
 Guard = Callable[[], AbstractContextManager[Collection[Path] | None]]
 """Its value holds the folders that the call has locked; see `write_lock`."""
@@ -149,14 +150,30 @@ def _load_app(module: ModuleType, entry: Entry, options: AppOptions) -> AppFunct
     except AttributeError:
         names = ", ".join(list_apps(module)) or "none; name its factory, as in app:create_app()"
         raise EntryError(f"{entry.module} has no `{entry.attribute}`; its web apps: {names}") from None
+    _reject_ui(app)
     is_factory = inspect.isroutine(app) and accepts_arguments(app, 0) and not accepts_arguments(app, 2)
     if is_factory or entry.factory_arguments is not None:
         app = _call_factory(app, entry.factory_arguments or "")
+        _reject_ui(app)
     interface = find_interface(app)
     if interface is None:
         remedy = "name the object that you pass to gunicorn or uvicorn, or a function of one record with --predict"
         raise EntryError(f"{entry} is a {type(app).__name__}, expected a WSGI or an ASGI app; {remedy}")
     return AppFunction(interface(app), options)
+
+
+def _reject_ui(app: Any) -> None:
+    """Gradio's `demo` accepts any arguments, so it would pass for a WSGI app."""
+    for base in type(app).__mro__:
+        package = base.__module__.partition(".")[0]
+        if package in UI_FRAMEWORKS and not has_app_arguments(app):
+            raise EntryError(describe_ui_framework(package))
+
+
+def describe_ui_framework(package: str) -> str:
+    """Return the error for an app of one of `UI_FRAMEWORKS`."""
+    remedy = "save the function that predicts with --predict, and let the UI call that server"
+    return f"got a UI of {package.capitalize()}, which needs its own server, expected a WSGI or an ASGI app; {remedy}"
 
 
 def list_apps(module: ModuleType) -> dict[str, Any]:

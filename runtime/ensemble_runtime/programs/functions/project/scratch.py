@@ -63,6 +63,12 @@ def is_in_scratch(path: object) -> bool:
     return f"/{_PREFIX}" in str(path)
 
 
+def find_original_path(path: str) -> str:
+    """Return the path of the machine of `save` for one within such a folder, and any other as it is."""
+    _, prefix, rest = path.partition(f"/{_PREFIX}")
+    return f"/{rest.partition(f'/{_CONTENT}/')[2]}" if prefix else path
+
+
 def _try_lease(folder: Path) -> bool:
     """Lease a folder for the life of this process. Return False if it has been removed meanwhile."""
     folder.mkdir(0o700, exist_ok=True)

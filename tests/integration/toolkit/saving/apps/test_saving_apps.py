@@ -37,6 +37,10 @@ FORMS = """
         if request.mimetype == "text/csv":
             return str(sum(map(float, request.get_data(as_text=True).split(","))))
         return [row["a"] for row in request.get_json()]
+
+    @app.get("/lookup")
+    def lookup():
+        return {"twice": 2 * float(request.args["a"]), "unit": request.args["unit"]}
 """
 
 
@@ -64,6 +68,17 @@ def test_sample_is_posted_in_its_media_type(project, tmp_path, data, content_typ
         project, tmp_path / "saved", "service:app", "--header", f"Content-Type: {content_type}", data=data
     )
     assert f"the server matches plain Python on {records} records" in report
+
+
+@pytest.mark.parametrize("data", ["fields.jsonl", "queries.txt"])
+def test_sample_of_a_get_route_is_sent_as_queries(project, tmp_path, data):
+    project.write({"queries.txt": "a=1&b=x y\n?a=2.5\n"})
+    arguments = {"app": "service:app", "path": "/lookup?unit=m", "project": project.root, "verify": False}
+    report = ensemblectl.save(tmp_path / "saved", method="get", data=project.root / data, **arguments)
+    assert [output["name"] for output in read_spec(report.manifest)["transforms"][0]["options"]["outputs"]] == [
+        "twice",
+        "unit",
+    ]
 
 
 def test_credential_of_a_header_is_a_variable_and_is_not_stored(project, tmp_path, monkeypatch):
@@ -107,6 +122,14 @@ VIEWS = """
     def slash(record: dict):
         return record
 
+    @web.get("/lookup")
+    def lookup():
+        return {}
+
+    public = flask.Flask("public")
+    public.config["TRUSTED_HOSTS"] = ["api.example.com"]
+    demo = type("Blocks", (), {"__module__": "gradio.blocks", "__call__": lambda *inputs: None})()
+
     def django_view(request):
         return request.body
 
@@ -129,6 +152,11 @@ VIEWS = """
         ({"predict": "views:django_view"}, "got a view of a web app.*--app MODULE:APP"),
         ({"app": "views:web"}, "--app needs --path"),
         ({"app": "views:app", "path": "/rank"}, "views has no `app`; its web apps: web, api"),
+        ({"app": "views:web", "path": "/lookup"}, "status 405: 405 Method Not Allowed [^<]*pass --method GET$"),
+        ({"app": "views:web", "path": "/lookup", "method": "PUT"}, "--method: got 'PUT', expected GET or POST"),
+        ({"app": "views:public", "path": "/"}, "status 400: [^<]*pass --header 'Host: NAME'"),
+        ({"app": "views:demo", "path": "/"}, "^app: got a UI of Gradio.*--predict"),
+        ({"app": "page:app", "path": "/"}, "^app: got a UI of Streamlit.*--predict"),
         ({"app": "views:count", "path": "/rank"}, "views:count is a int, expected a WSGI or an ASGI app"),
         ({"app": "views", "path": "/rank"}, "views has no `application`; its web apps: web, api"),
         ({"app": "views:api", "path": "/score"}, "^the app fails .* POST /score has got the status 404"),
@@ -141,7 +169,7 @@ VIEWS = """
     ],
 )
 def test_wrong_attempt_names_the_cause_and_the_right_command(tmp_path, arguments, message):
-    Project(tmp_path / "project").write({"views.py": VIEWS})
+    Project(tmp_path / "project").write({"views.py": VIEWS, "page.py": "import streamlit as st"})
     with pytest.raises(SaveError, match=message) as raised:
         ensemblectl.save(tmp_path / "saved", data=BODIES[:2], project=tmp_path / "project", **arguments)
     assert "\n" not in str(raised.value)

@@ -73,6 +73,9 @@ def test_dotenv_is_rejected_if_it_may_override_the_environment(root, monkeypatch
         ("a.py", 'DSN = "host=db user=app password=Value9"'),
         ("a.py", 'login("hf_abcdefghijklmnopqrstuvwxyzABCDValue9")'),
         ("a.py", 'HEADER = "Token known-Value9"'),
+        ("a.py", "SECRET_KEY = 'django-insecure-k#7(x@q!Value9^z&2*w'"),
+        ("a.py", 'app.secret_key = "tall green Value9"'),
+        ("a.py", 'app.config["JWT_SECRET_KEY"] = "Value9!Value9"'),
         ("a.yaml", "client_secret: Value9"),
         ("a.yaml", "  token: s3cr3t-Value9"),
         ("a.yaml", "pwd: a#Value9  # of the warehouse"),
@@ -96,6 +99,20 @@ def test_file_with_a_secret_is_left_out_or_rejected_unless_it_is_included(root, 
     assert_unchanged(index)
 
 
+@pytest.mark.parametrize("offset", [0, 2**20 - 12, 2**20 + 2**17 - 12, 3 * 2**20])
+@pytest.mark.parametrize("secret", ["postgres://app:invented@db/x", "host=db Password=invented", "known-Value9"])
+def test_secret_is_found_anywhere_in_a_large_file(root, offset, secret, monkeypatch):
+    monkeypatch.setenv("TRACKER_TOKEN", "known-Value9")
+    (root / "table.bin").write_bytes(b"\n" * offset + secret.encode() + bytes(2**20))
+    with pytest.raises(SaveError, match=rf"^table\.bin, line {offset + 1}: "):
+        store(root, read=["table.bin"])
+
+
+def test_large_file_of_random_weights_is_stored(root):
+    (root / "weights.bin").write_bytes(random.Random(0).randbytes(2**24))
+    assert list_stored(store(root, read=["weights.bin"])[0], root) == {"weights.bin"}
+
+
 def test_key_in_a_pickle_is_rejected(root):
     (root / "settings.pkl").write_bytes(pickle.dumps({"url": "postgres://app:invented@db/x"}))
     with pytest.raises(SaveError, match=r"^settings\.pkl, "):
@@ -111,6 +128,9 @@ def test_key_in_a_pickle_is_rejected(root):
         ("a.py", 'URL = f"postgres://{user}:{password}@db"; DSN = f"user=app password={password}"'),
         ("a.py", 'SORT_KEY = "feature_12"; password = ""; is_set = password == "x"'),
         ("a.json", json.dumps({"reset_password": "Identity-Desk", "unk_token": "<|endoftext|>", "token": "something"})),
+        ("a.py", '"""Set DATABASE_URL=mysql+pymysql://root:password@localhost:3306/predictions."""'),
+        ("a.py", "# postgres://USER:YOUR_PASSWORD@db, redis://:****@cache or amqp://me:[secret]@queue"),
+        ("a.py", 'app.secret_key = "change-me-please"; SECRET_KEY = os.environ["SECRET_KEY"]'),
         ("a.json", '{"password": 20786, "secret": 3595}'),
         ("a.yaml", "api_key: ${SERVICE_API_KEY}\npassword: DB_PASSWORD\nsecret:\n  name: db"),
         (".env", "# The limit of a quote.\nLIMIT=3"),

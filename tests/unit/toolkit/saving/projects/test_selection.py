@@ -86,6 +86,14 @@ def test_many_small_photos_are_a_data_set_whose_folders_stay(root):
     assert sorted(index.listings[str(root / "photos")]) == ["0", "1", "2"]
 
 
+@pytest.mark.parametrize(("count", "sent"), [(16, []), (2, ["sample/0.npy"])])
+def test_unopened_arrays_of_inputs_are_left_out_but_not_those_of_a_model(root, count, sent):
+    weights = {f"{folder}/{row}.npy": 9 for folder in ("folds", "regions") for row in range(16)}
+    write(root, weights | {f"live/scan-{row}.npy": 9 for row in range(count)} | dict.fromkeys(sent, 9))
+    index, _ = store(root, read=["regions/0.npy"], sent=sent)
+    assert list_stored(index, root) == set(weights)
+
+
 def test_output_that_a_library_appends_to_is_left_out(root):
     write(root, {"predictions.csv": "an earlier client", "downloaded.bin": 9})
     index, _ = store(
@@ -99,7 +107,7 @@ def test_output_that_a_library_appends_to_is_left_out(root):
     [
         "open('logs/feedback.csv', 'a')",
         "PATH = BASE / 'logs' / 'feedback.csv'\nPATH.open('a', newline='')",
-        "class Store:\n    def add(self):\n        self.path = 'logs/feedback.csv'\n        f.to_csv(self.path, mode='a')",
+        "def add(self):\n    self.path = 'logs/feedback.csv'\n    frame.to_csv(self.path, mode='a')",
     ],
 )
 def test_file_that_another_route_appends_to_keeps_its_past(root, statement):
