@@ -82,6 +82,8 @@ def _convert_numbers(numbers: list[Any], column_type: ColumnType | None) -> list
     values = [None if math.isnan(number) else number for number in numbers]
     if column_type is ColumnType.BOOLEAN:
         return [None if value is None else bool(value) for value in values]
+    if column_type is ColumnType.INTEGER:  # a tensor of floats holds it, but a function can tell 3 from 3.0
+        return [int(value) if isinstance(value, float) and value.is_integer() else value for value in values]
     return values
 
 

@@ -25,8 +25,11 @@ from ensemblectl.cli.output import OutputFormat, emit
 from ensemblectl.util.messages import note, summarize_messages, warn
 
 if TYPE_CHECKING:
+    from ensemblectl.checking.verify.replay.run import ReplayOptions
     from ensemblectl.checking.verify.run import VerifyOptions
     from ensemblectl.checking.verify.stored.saved import SavedResults
+
+_APP_PANEL = "Web apps"
 
 
 def verify(
@@ -41,6 +44,30 @@ def verify(
         typer.Option(
             metavar="PATH|URL",
             help="Your own predictions, in any form of `predict --save`, or a running ensemble.",
+        ),
+    ] = None,
+    requests: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="HTTP requests as JSON Lines, for a saved web app and for its old service at the URL --expected.",
+            rich_help_panel=_APP_PANEL,
+        ),
+    ] = None,
+    allow: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="'METHOD PATH'",
+            help="Replay these routes although they may have side effects. A glob pattern. Repeatable.",
+            rich_help_panel=_APP_PANEL,
+        ),
+    ] = None,
+    ignore: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KEY",
+            help="Do not compare this part of a JSON response, such as meta.time. Repeatable.",
+            rich_help_panel=_APP_PANEL,
         ),
     ] = None,
     write: Annotated[
@@ -95,7 +122,23 @@ def verify(
         ensemblectl verify ensemble.yaml --data rows.csv --write
 
         ensemblectl verify http://127.0.0.1:8000 --data rows.csv --expected notebook.csv
+
+        ensemblectl verify app/ensemble.yaml --requests requests.jsonl --expected http://old:8000
     """
+    if requests is not None:
+        from ensemblectl.checking.verify.replay.run import ReplayOptions
+
+        if expected is None or "://" not in expected:
+            raise typer.BadParameter("must be the URL of the old service with --requests", param_hint="--expected")
+        if data is not None or write:
+            raise typer.BadParameter("excludes --data and --write", param_hint="--requests")
+        select_environment(None if "://" in address else Path(address), training_env)
+        replay = ReplayOptions(requests, expected, allow or (), ignore or (), tolerance)
+        show_replay(address, replay, output, verbose=verbose)
+        return
+    if allow or ignore:
+        raise typer.BadParameter("is required with --allow and --ignore", param_hint="--requests")
+
     from ensemblectl.checking.verify.rows import RowSource
     from ensemblectl.checking.verify.run import VerifyOptions
     from ensemblectl.checking.verify.stored.saved import read_saved_results
@@ -120,6 +163,21 @@ def verify(
     select_environment(None if is_url else Path(address), training_env)
     options = VerifyOptions(source, expected, tolerance, write, strict, allow_pickle)
     show_verification(address, options, output, verbose=verbose)
+
+
+def show_replay(address: str, options: ReplayOptions, output: OutputFormat, *, verbose: bool) -> None:
+    """Compare a saved web app with its old service, and print the report; see `show_verification`."""
+    from rich.text import Text
+
+    from ensemblectl.checking.verify.replay.run import replay_requests
+
+    with summarize_messages(f"replaying {options.file}", verbose=verbose):
+        report = replay_requests(address, options)
+    emit(output, report.to_document(), lambda: Text(str(report)))
+    if report.differences:
+        raise VerificationError("the saved app responds differently from the old service")
+    if not report.successes:
+        raise UnverifiedError("both services have rejected every request; check the paths and the credentials")
 
 
 def show_saved_verification(

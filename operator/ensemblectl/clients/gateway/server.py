@@ -33,7 +33,10 @@ RETRY_STATUSES = frozenset((HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNA
 HEADER_LENGTH = "Inference-Header-Content-Length"
 
 _TIMEOUT_SECONDS = 10.0
-_APP_REMEDY = "send its own requests with curl or an HTTP load generator, or pass its manifest to `predict` or `score`"
+_APP_REMEDY = (
+    "send its own requests with curl, an HTTP load generator or `verify --requests`, or pass its manifest to `predict` "
+    "or `score`"
+)
 
 
 @dataclass(frozen=True)

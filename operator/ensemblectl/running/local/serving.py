@@ -22,6 +22,7 @@ from ensemble_runtime.config.capacity.batch_sizes import PROVISIONAL_VARIABLE, T
 from ensemble_runtime.config.capacity.sizes import shared_memory_bound
 from ensemble_runtime.config.rollouts.updates import SNAPSHOTS_VARIABLE
 from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
+from ensemble_runtime.config.transforms.functions import REHEARSAL_VARIABLE
 from ensemble_runtime.config.transforms.spec import find_app_options, is_stateful
 from ensemble_runtime.data.versions.installed import REPORTED_VARIABLE
 from ensemble_runtime.errors import PortTakenError
@@ -59,6 +60,7 @@ class RuntimeProcess:
         tuning: Tuning = Tuning.BEFORE_SERVING,
         is_last: bool = False,
         is_private: bool = False,
+        is_rehearsal: bool = False,
     ) -> None:
         """Start the runtime without waiting for readiness. The port must not be 0.
 
@@ -67,6 +69,7 @@ class RuntimeProcess:
             updates: The file that will hold an `Update`. Its folder also gets copies of each version's local files.
             is_last: See `start_subcommand`.
             is_private: See `PRIVATE_VARIABLE`.
+            is_rehearsal: See `REHEARSAL_VARIABLE`.
         """
         self._config = config
         self._cleanup = ExitStack()
@@ -87,6 +90,8 @@ class RuntimeProcess:
             variables[SNAPSHOTS_VARIABLE] = self._cleanup.enter_context(snapshots)
         if is_private:
             variables[PRIVATE_VARIABLE] = "1"
+        if is_rehearsal:
+            variables[REHEARSAL_VARIABLE] = "1"
         # Tuning later would replace the workers, and any route of a web app may keep state in them.
         if tuning.value is not None and not is_stateful(config) and find_app_options(config) is None:
             variables[PROVISIONAL_VARIABLE] = tuning.value
