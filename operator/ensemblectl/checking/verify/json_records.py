@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any
 from urllib.parse import quote
@@ -16,6 +16,7 @@ from ensemble_runtime.checks.differences import ValuePair
 from ensemble_runtime.checks.tolerances import Tolerance
 from ensemble_runtime.config import ColumnType, Datatype
 from ensemble_runtime.data.tables.column_values import NULL_TEXT
+from ensemble_runtime.data.tables.columns import find_columns
 from ensemblectl.checking.verify.commands import MemberCheck
 from ensemblectl.checking.verify.item_results import compare_pair
 from ensemblectl.checking.verify.rows import Arrays, SelectedRows, take_rows
@@ -33,7 +34,7 @@ def check_records(server: ServedModel, rows: SelectedRows, tolerance: Tolerance)
     """Compare the results for records with those for tensors. Return None if the rows are not those of a table."""
     if not _takes_records(server):
         return None
-    records = _build_records(server.inputs, rows.inputs)
+    records = _build_records(server.inputs, rows.inputs, find_columns(server.record_keys, rows.integer_columns))
     # JSON has no infinity.
     positions = np.flatnonzero([not {math.inf, -math.inf} & set(record.values()) for record in records])
     if not len(positions):
@@ -68,11 +69,16 @@ def _takes_records(server: ServedModel) -> bool:
     return is_table and not server.file_outputs and all(spec.fixed for spec in server.outputs.values())
 
 
-def _build_records(tensors: Sequence[TensorMetadata], inputs: Arrays) -> list[dict[str, Any]]:
+def _build_records(
+    tensors: Sequence[TensorMetadata], inputs: Arrays, integers: Collection[str]
+) -> list[dict[str, Any]]:
+    """`integers` are the columns that have only those in the file, even if their input also accepts floats."""
     columns = {}
     for tensor in tensors:
         for position, name in enumerate(tensor.columns):
             column_type = tensor.column_types[position] if tensor.column_types else None
+            if name in integers and column_type is ColumnType.FLOAT:
+                column_type = ColumnType.INTEGER
             convert = _convert_texts if tensor.datatype is Datatype.BYTES else _convert_numbers
             columns[name] = convert(inputs[tensor.name][:, position].tolist(), column_type)
     return [dict(zip(columns, values, strict=True)) for values in zip(*columns.values(), strict=True)]
@@ -83,8 +89,12 @@ def _convert_numbers(numbers: list[Any], column_type: ColumnType | None) -> list
     if column_type is ColumnType.BOOLEAN:
         return [None if value is None else bool(value) for value in values]
     if column_type is ColumnType.INTEGER:  # a tensor of floats holds it, but a function can tell 3 from 3.0
-        return [int(value) if isinstance(value, float) and value.is_integer() else value for value in values]
+        return list(map(_restore_integer, values))
     return values
+
+
+def _restore_integer(value: Any) -> Any:
+    return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
 def _convert_texts(cells: list[Any], column_type: ColumnType | None) -> list[Any]:

@@ -72,6 +72,8 @@ class SelectedRows:
     """The first file of each row that has one."""
     is_table: bool = False
     """Whether the items are the rows of a table of paths, and so are identified by their position."""
+    integer_columns: Sequence[str] = ()
+    """The columns of the file that have only integers, which a tensor of floats no longer shows."""
 
     def exclude(self, errors: Mapping[int, str]) -> SelectedRows:
         """Return the selection without some rejected rows."""
@@ -113,7 +115,8 @@ def select_rows(source: RowSource, server: ServedModel) -> SelectedRows:
     if source.labels is not None:
         ignored = match_columns([source.labels], parsed)
         parsed = {name: values for name, values in parsed.items() if name not in ignored}
-    return _add_items(_convert_rows(parsed, schema, server, source), server)
+    rows = _add_items(_convert_rows(parsed, schema, server, source), server)
+    return replace(rows, integer_columns=[name for name, values in parsed.items() if values.dtype.kind in "iu"])
 
 
 def _add_items(rows: SelectedRows, server: ServedModel) -> SelectedRows:

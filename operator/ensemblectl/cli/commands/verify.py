@@ -125,34 +125,18 @@ def verify(
 
         ensemblectl verify app/ensemble.yaml --requests requests.jsonl --expected http://old:8000
     """
-    if requests is not None:
-        from ensemblectl.checking.verify.replay.run import ReplayOptions
-
-        if expected is None or "://" not in expected:
-            raise typer.BadParameter("must be the URL of the old service with --requests", param_hint="--expected")
-        if data is not None or write:
-            raise typer.BadParameter("excludes --data and --write", param_hint="--requests")
-        select_environment(None if "://" in address else Path(address), training_env)
-        replay = ReplayOptions(requests, expected, allow or (), ignore or (), tolerance)
-        show_replay(address, replay, output, verbose=verbose)
-        return
-    if allow or ignore:
-        raise typer.BadParameter("is required with --allow and --ignore", param_hint="--requests")
-
     from ensemblectl.checking.verify.rows import RowSource
     from ensemblectl.checking.verify.run import VerifyOptions
-    from ensemblectl.checking.verify.stored.saved import read_saved_results
-    from ensemblectl.util.manifests.files import read_manifest
 
     is_url = "://" in address
+    manifest = None if is_url else Path(address)
+    replay = _read_replay_options(requests, expected, allow, ignore, tolerance, has_rows=any((data, write)))
+    if replay is not None:
+        select_environment(manifest, training_env)
+        show_replay(address, replay, output, verbose=verbose)
+        return
     if data is None:
-        needs_data = is_url or expected is not None or write or not Path(address).is_file()
-        saved = None
-        if not needs_data:
-            select_environment(Path(address), training_env)
-            saved = read_saved_results(read_manifest(Path(address)).ensemble.spec)
-        if saved is None:
-            raise typer.BadParameter("is required, except to check the results that `save` stored", param_hint="--data")
+        saved = _require_saved_results(manifest, training_env, needs_data=expected is not None or write)
         show_saved_verification(Path(address), saved, tolerance, output, strict=strict, verbose=verbose)
         return
     if is_url and expected is None:
@@ -160,9 +144,44 @@ def verify(
     if is_url and write:
         raise typer.BadParameter("needs a manifest, and not a URL", param_hint="--write")
     source = RowSource(data, parse_data_options(columns, decimal, encoding, pixels, resize=resize), max_rows, labels)
-    select_environment(None if is_url else Path(address), training_env)
+    select_environment(manifest, training_env)
     options = VerifyOptions(source, expected, tolerance, write, strict, allow_pickle)
     show_verification(address, options, output, verbose=verbose)
+
+
+def _require_saved_results(manifest: Path | None, training_env: bool, *, needs_data: bool) -> SavedResults:
+    from ensemblectl.checking.verify.stored.saved import read_saved_results
+    from ensemblectl.util.manifests.files import read_manifest
+
+    saved = None
+    if manifest is not None and manifest.is_file() and not needs_data:
+        select_environment(manifest, training_env)
+        saved = read_saved_results(read_manifest(manifest).ensemble.spec)
+    if saved is None:
+        raise typer.BadParameter("is required, except to check the results that `save` stored", param_hint="--data")
+    return saved
+
+
+def _read_replay_options(
+    requests: Path | None,
+    expected: str | None,
+    allow: list[str] | None,
+    ignore: list[str] | None,
+    tolerance: float | None,
+    *,
+    has_rows: bool,
+) -> ReplayOptions | None:
+    if requests is None:
+        if allow or ignore:
+            raise typer.BadParameter("is required with --allow and --ignore", param_hint="--requests")
+        return None
+    if expected is None or "://" not in expected:
+        raise typer.BadParameter("must be the URL of the old service with --requests", param_hint="--expected")
+    if has_rows:
+        raise typer.BadParameter("excludes --data and --write", param_hint="--requests")
+    from ensemblectl.checking.verify.replay.run import ReplayOptions
+
+    return ReplayOptions(requests, expected, allow or (), ignore or (), tolerance)
 
 
 def show_replay(address: str, options: ReplayOptions, output: OutputFormat, *, verbose: bool) -> None:

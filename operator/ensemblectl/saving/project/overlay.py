@@ -52,7 +52,8 @@ class Overlay:
 def open_overlay(folder: Path) -> Iterator[Overlay]:
     """Yield the overlay of a folder, and discard its writes afterwards."""
     obstacle = _find_obstacle(folder)
-    for parent in () if obstacle else (tempfile.gettempdir(), _SHARED_MEMORY):
+    parents = [tempfile.gettempdir(), _SHARED_MEMORY] if obstacle is None else []
+    for parent in parents:
         if not os.access(parent, os.W_OK):
             continue
         with tempfile.TemporaryDirectory(prefix="ensemblectl-", dir=parent) as layers:

@@ -117,27 +117,37 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
         locations=locations,
         rewrites_files=bool({*survey.rewritten, *in_place.list_updated_files()}),
     )
-    contents = snapshot_open_databases(selection)
-    contents |= dict([*_list_texts(selection.stored), *_list_metadata(survey)])
-    if survey.overlay_obstacle is not None:  # the real files may have the sample's rows
-        contents |= in_place.list_initial_contents(selection)
-    writer = ArchiveWriter(selection, contents, earlier_large_files)
+    writer = ArchiveWriter(selection, _read_contents(selection, survey, in_place), earlier_large_files)
     stored = writer.write(index, archive, Progress())
     lines = _describe_selection(selection, usage, root, stored_outside)
-    warnings = [f"the pattern '{pattern}' matches no file of the project" for pattern in selection.unmatched]
-    warnings += _describe_real_writes(survey, root, in_place.written_files)
-    if survey.rewritten:
-        warnings.append(
-            f"{format_names(Path(path).name for path in survey.rewritten)}: each record writes this file, so a replica "
-            "runs one record at a time; use `tempfile` for a name of its own"
-        )
+    warnings = [*_list_warnings(selection, survey), *_describe_real_writes(survey, root, in_place.written_files)]
     environment = {**dotenv, **variables.defaults}
     return ProjectFiles(stored, [root, *stored_outside], lines, warnings, variables, environment, paths)
 
 
+def _read_contents(selection: FileSelection, survey: Survey, in_place: InPlacePaths) -> dict[Path, bytes]:
+    """Return `ArchiveWriter.contents`."""
+    contents = snapshot_open_databases(selection)
+    contents |= dict([*_list_texts(selection.stored), *_list_metadata(survey)])
+    if survey.overlay_obstacle is not None:  # the real files may have the sample's rows
+        contents |= in_place.list_initial_contents(selection)
+    return contents
+
+
+def _list_warnings(selection: FileSelection, survey: Survey) -> Iterator[str]:
+    for pattern in selection.unmatched:
+        yield f"the pattern '{pattern}' matches no file of the project"
+    if survey.rewritten:
+        yield (
+            f"{format_names(Path(path).name for path in survey.rewritten)}: each record writes this file, so a replica "
+            "runs one record at a time; use `tempfile` for a name of its own"
+        )
+
+
 def _describe_real_writes(survey: Survey, root: Path, written: Collection[Path]) -> list[str]:
     """Return a warning if the sample has written into the project's real folder."""
-    real = [path for path in written if root in path.parents and str(path) not in survey.diverted]
+    diverted = set(map(Path, survey.diverted))
+    real = [path for path in set(written) - diverted if root in path.parents]
     names = sorted(_shorten(path, root) for path in filterfalse(WrittenFiles(survey.accesses).is_download, real))
     if survey.overlay_obstacle is None or not names:
         return []

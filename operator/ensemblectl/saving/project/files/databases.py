@@ -31,7 +31,7 @@ def snapshot_open_databases(selection: FileSelection) -> dict[Path, bytes]:
     snapshots = {}
     for path in sorted(selection.stored):
         names = selection.listings.get(path.parent, [])
-        side_files = [side for suffix in _SIDE_SUFFIXES if (side := Path(f"{path}{suffix}")).exists()]
+        side_files = list(filter(Path.exists, (Path(f"{path}{suffix}") for suffix in _SIDE_SUFFIXES)))
         if not side_files or not is_database(path):
             continue
         snapshots[path] = _serialize_database(path)

@@ -59,10 +59,12 @@ class WrittenFiles:
         if name in self._history.writes:
             return self.is_download(path)
         # A library or a child process has written it.
+        if name.rpartition("-")[0] in self._accesses.databases:  # a journal
+            return False
+        is_from_import = status.st_ctime_ns < imported_ns
         is_loaded_once = name in self._history.reads and self._history.count_reads(name) <= 1
         is_rewritten = name in self._accesses.changed and self.is_output(path)
-        is_side_file = name.rpartition("-")[0] in self._accesses.databases
-        return not is_side_file and (status.st_ctime_ns < imported_ns or (is_loaded_once and not is_rewritten))
+        return is_from_import or (is_loaded_once and not is_rewritten)
 
 
 class InPlacePaths:
@@ -108,8 +110,8 @@ class InPlacePaths:
     def list_appended_files(self) -> set[Path]:
         """Return the project's files that had a past before the code appended to them, without those of a logger."""
         history = self._history
-        names = {name for name in history.appended - history.logs if not history.is_new(name)}
-        return {path for path in self.written_files if str(path) in names and self._root in path.parents}
+        appended = {Path(name) for name in history.appended - history.logs if not history.is_new(name)}
+        return {path for path in self.written_files & appended if self._root in path.parents}
 
     def list_updated_files(self) -> set[Path]:
         """Return the files that a record reads and then overwrites, so that two records must not run at once."""
