@@ -8,12 +8,12 @@ import shutil
 import zipfile
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from ensemble_runtime.config.transforms.functions import LARGE_FILE_ROLES, PROJECT_ROLE
 from ensemble_runtime.programs.functions.project.index import INDEX_ENTRY, ProjectFile, ProjectIndex, relocate_paths
+from ensemblectl.saving.packing.outside import stamp_file
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.files.rules import Reason
 from ensemblectl.saving.project.files.selection import FileSelection
@@ -119,9 +119,8 @@ def _describe_file(path: Path, content: bytes | None, relocated: Sequence[str]) 
     else:
         digest = hashlib.sha256(content).hexdigest()
     is_text = b"\0" not in (content or b"")  # a longer path would damage a database
-    modified_ns = 0
-    with suppress(FileNotFoundError):  # it exists only in the copy
-        modified_ns = path.stat().st_mtime_ns
+    # A database may have changed only in its write-ahead log. Some files exist only in the copy.
+    modified_ns = max((time_ns for time_ns, _ in filter(None, stamp_file(str(path)))), default=0)
     return ProjectFile(
         path=str(path),
         sha256=digest,
