@@ -154,7 +154,7 @@ def reject_ui_script(entry: Entry) -> None:
     if entry.app is None:
         return
     module = _parse_module(entry)
-    imported = set()
+    imported: set[str] = set()
     for node in ast.walk(module):
         if isinstance(node, ast.Import):
             imported.update(alias.name.partition(".")[0] for alias in node.names)

@@ -42,7 +42,7 @@ class Diversion:
 
     def install(self) -> None:
         """Replace the functions through which Python opens, inspects, renames and removes a file."""
-        builtins.open = io.open = self._open_file  # type: ignore[assignment]
+        builtins.open = io.open = self._open_file
         sqlite3.connect = sqlite3.dbapi2.connect = partial(self._connect, sqlite3.connect)
         for name in ("rename", "replace"):
             setattr(os, name, partial(self._rename, getattr(os, name)))
