@@ -172,6 +172,8 @@ def test_gpu_and_fusion_costs_of_format_version_1_are_read() -> None:
         *(("91e13555", manifest) for manifest in RELEASE_7_MANIFESTS),
         *(("72232c88", manifest) for manifest in RELEASE_8_MANIFESTS),
         *(("ce7b9f9c", manifest) for manifest in RELEASE_9_MANIFESTS),
+        ("bc5b4e5c/apps", "asgi/ensemble.yaml"),
+        ("bc5b4e5c/apps", "wsgi/ensemble.yaml"),
     ],
 )
 def test_upgrade_changes_no_hash_of_a_generated_manifest(commit: str, manifest: str) -> None:
