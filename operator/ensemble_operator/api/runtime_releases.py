@@ -25,6 +25,10 @@ RUNTIME_TOO_OLD = "RuntimeTooOld"
 
 NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.app": 10,
+    "transforms.options.app.drainMs": 11,
+    "transforms.options.app.threads": 11,
+    "transforms.options.app.timeoutMs": 11,
+    "transforms.options.app.workers": 11,
     "transforms.options.discardWrites": 10,
     "transforms.options.externalPaths": 10,
     "transforms.options.gpu.busyMs": 11,

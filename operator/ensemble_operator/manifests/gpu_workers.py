@@ -19,6 +19,7 @@ from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import MIB
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.capacity.sizes import GPU_CELL_BYTES
+from ensemble_runtime.config.transforms.apps import count_app_workers
 from ensemble_runtime.config.transforms.functions import GpuNeeds
 from ensemble_runtime.config.transforms.spec import find_functions_options, list_gpu_bound_members, needs_one_worker
 from ensemble_runtime.errors import ManifestError
@@ -70,7 +71,7 @@ def add_gpu_workers(problem: Problem, spec: EnsembleSpec, needs: GpuNeeds) -> Pr
     stage = replace(
         problem.transform,
         workers_per_gpu=workers,
-        has_fixed_workers=needs_one_worker(spec),
+        has_fixed_workers=needs_one_worker(spec) or count_app_workers(spec) is not None,
         worker_bytes=GPU_CELL_BYTES + problem.transform.idle_worker_bytes,
     )
     return replace(problem, members=(replace(member, profiles=profiles),), transform=stage)

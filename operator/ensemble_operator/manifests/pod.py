@@ -37,6 +37,7 @@ from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.config import DeviceKind, Serving
 from ensemble_runtime.config.rollouts.shared_decisions import DECISIONS_VARIABLE
 from ensemble_runtime.config.rollouts.updates import UPDATE_FILE_VARIABLE
+from ensemble_runtime.config.serving import EXIT_SECONDS
 from ensemble_runtime.errors import ManifestError
 
 CONFIG_FOLDER = "/etc/ensemble"
@@ -244,7 +245,7 @@ def _find_gpu_claim(workload: Workload) -> Object | None:
 
 def add_serving_settings(spec: Object, serving: Serving, *, is_app: bool = False) -> None:
     """Add ports, probes and a termination grace period for requests in flight."""
-    drain = math.ceil(serving.drain_ms / 1000)
+    drain = math.ceil(serving.drain_ms / 1000 + (EXIT_SECONDS if is_app else 0))  # an app's shutdown follows its drain
     startup = math.ceil(serving.startup_timeout_ms / 1000) + 2 * _SLACK_SECONDS  # the runtime's timeout fires first
     ports = {"http": PORT, "grpc": serving.grpc_port, "metrics": serving.metrics_port, "page": serving.page_port}
     target: Object = {"port": "http"} if serving.tls is None else {"port": "http", "scheme": "HTTPS"}

@@ -33,6 +33,7 @@ from ensemble_runtime.config import Combination, DeviceKind, Listen, Member, Pre
 from ensemble_runtime.config.combining.stacking import is_stacked
 from ensemble_runtime.config.non_finite import can_pass_non_finite
 from ensemble_runtime.config.serving import MAX_DURATION_MS
+from ensemble_runtime.config.transforms.apps import resolve_serving
 from ensemble_runtime.config.transforms.spec import find_app_options
 
 PORT = 8000
@@ -65,7 +66,7 @@ def build_local_config(
             *(to_runtime_device(cores) for cores in beside),
         ),
         cells=tuple(_build_cell(*cell, plan) for cell in plan.cells),
-        serving=set_transform_workers(_extend_member_timeout(spec.serving, plan), plan),
+        serving=set_transform_workers(_extend_member_timeout(resolve_serving(spec), plan), plan),
         listen=listen,
         folds=_list_fused_groups(ensemble, plan),
         shared_layers=_list_sharing_members(plan),
@@ -99,7 +100,7 @@ def build_head_config(
             rows[member] += size
         cells += (config.Cell(device=remote.name, member=member, batch_size=size) for member, size in rows.items())
         remotes.append(remote)
-    serving = set_transform_workers(_extend_member_timeout(spec.serving, plan), plan)
+    serving = set_transform_workers(_extend_member_timeout(resolve_serving(spec), plan), plan)
     return RuntimeConfig(
         name=ensemble.metadata.name,
         members=tuple(resolve_member_in_pod(to_runtime_member(m, digests[m.name])) for m in spec.members),
@@ -161,7 +162,7 @@ def build_shard_config(
             predictions=predictions if needs_predictions else None,
             passes_non_finite=can_pass_non_finite(spec),
         ),
-        serving=configure_shard_serving(_extend_member_timeout(spec.serving, plan)).model_copy(
+        serving=configure_shard_serving(_extend_member_timeout(resolve_serving(spec), plan)).model_copy(
             update={"quorum": None, "gateways": None}
         ),
         listen=_ALL_ADDRESSES,

@@ -15,6 +15,7 @@ from ensemble_operator.planner.model.problem import Fold
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import MIB, ProfileKey, ProfileTable
 from ensemble_runtime.config import IN_FLIGHT, DeviceKind, Precision, Serving
+from ensemble_runtime.config.transforms.apps import count_app_workers, resolve_serving
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE
 from ensemble_runtime.config.transforms.spec import (
@@ -178,7 +179,8 @@ def _describe_record_workers(
     suits_all_runtimes = options.reads_members and not options.batched
     forks_for_waiting = waits_alone and bool(shared_bytes)
     waiting_workers = _MAX_WAITING_WORKERS if forks_for_waiting else IN_FLIGHT
-    if is_stateful(spec) or (stage.has_fixed_workers and not forks_for_waiting):
+    may_have_state = is_stateful(spec) or count_app_workers(spec) is not None
+    if may_have_state or (stage.has_fixed_workers and not forks_for_waiting):
         waiting_workers = 0
     return replace(
         stage,
@@ -222,7 +224,7 @@ def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None, 
         request_items=objective.request_rows,
         request_seconds=request_seconds,
         latency_budget=_compute_latency_budget(objective, request_seconds),
-        workers=count_transform_workers(transforms, spec.serving),
+        workers=count_transform_workers(transforms, resolve_serving(spec)),
         has_fixed_workers=_has_fixed_workers(spec),
         worker_bytes=_compute_worker_bytes(spec, profile),
         idle_worker_bytes=_WORKER_BYTES + min(point.memory_bytes for point in profile.points),
@@ -234,7 +236,7 @@ def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None, 
 
 
 def _has_fixed_workers(spec: EnsembleSpec) -> bool:
-    return spec.serving.transform_workers is not None or is_stateful(spec)
+    return resolve_serving(spec).transform_workers is not None or is_stateful(spec)
 
 
 def _compute_worker_bytes(spec: EnsembleSpec, profile: Profile) -> int:

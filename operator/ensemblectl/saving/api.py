@@ -18,6 +18,7 @@ from ensemble_runtime.config.transforms.functions import AppOptions
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.programs.functions.apps.interfaces import accepts_arguments
 from ensemble_runtime.programs.functions.project.index import Entry
+from ensemblectl.saving.checking.succession import read_spec
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
 from ensemblectl.saving.observing.predict.devices import may_use_gpu
@@ -26,6 +27,12 @@ from ensemblectl.saving.observing.predict.reference import ReferenceResults, run
 from ensemblectl.saving.packing.captures import Captures
 from ensemblectl.saving.packing.outside import record_opened_files
 from ensemblectl.saving.progress import Progress
+from ensemblectl.saving.project.app_server import (
+    GUNICORN_FILE,
+    add_server_options,
+    describe_workers,
+    read_gunicorn_settings,
+)
 from ensemblectl.saving.project.apps import parse_headers, read_app_options, suggest_app
 from ensemblectl.saving.project.messages import Request
 from ensemblectl.saving.project.steps import Options, make_request, run_survey, save_project
@@ -61,6 +68,8 @@ def save(
     path: str | None = None,
     method: str | None = None,
     headers: Mapping[str, str] | None = None,
+    workers: int | str | None = None,
+    threads: int | None = None,
     rule: str | None = None,
     weights: Mapping[str, float] | Sequence[float] | None = None,
     postprocess: Callable[[Any, Any], Any] | None = None,
@@ -109,6 +118,9 @@ def save(
         method: That of these requests. It is POST, or else GET, which sends a record as the query.
         headers: Those of these requests. Content-Type decides how a record is encoded, and is JSON by default.
             ``$NAME`` in a value stands for an environment variable.
+        workers: The processes of `app`, or ``auto`` for as many as the plan needs, if it keeps no state between
+            requests. The default is that of the project's ``gunicorn.conf.py``, or else 1.
+        threads: The threads of each process of a WSGI app, with the same default.
         rule: Without `combine`, a built-in rule. The default is the mean.
         weights: The members' weights in that rule, by name or in their order.
         postprocess: Takes the rule's output for a record's rows, and the record. It returns what `combine` may return.
@@ -129,6 +141,8 @@ def save(
     has_rule = rule is not None or weights is not None
     has_function = any(function is not None for function in (predict, combine, postprocess))
     app_options = _read_app(app, path, method, headers, has_conflict=any((has_function, has_rule, batched, explain)))
+    if app is None and (workers is not None or threads is not None):
+        raise SaveError("--workers and --threads need --app; for a function, set `serving.transformWorkers`")
     last_function = _choose_last_function(combine, postprocess, predict, has_rule=has_rule)
     destination = Path(folder).expanduser()
     options = Options(include, exclude, batched=batched, verify=verify, explain=explain, manifest=manifest)
@@ -137,7 +151,7 @@ def save(
         root, entry = _find_entry(predict, app, app_options, project)
         request = make_request(destination, root, entry, data, options, members)
         request = replace(request, ledger=ledger)
-        report = save_project(request, run_survey(request))
+        report = save_project(request, run_survey(request)) if app is None else _save_app(request, workers, threads)
     elif project is not None:
         raise SaveError('`project` needs the name of its function, as in predict="infer:predict"')
     else:
@@ -170,6 +184,23 @@ def _read_app(
     if has_conflict:
         raise SaveError("`app` is the whole ensemble; remove any other function or rule, `batched` and `explain`")
     return read_app_options(path, headers or {}, method)
+
+
+def _save_app(request: Request, workers: int | str | None, threads: int | None) -> SaveReport:
+    """Save a web app with the settings of its own server."""
+    assert request.entry.app is not None
+    gunicorn = read_gunicorn_settings(request.root, is_needed=workers is None or threads is None)
+    app = add_server_options(request.entry.app, gunicorn, workers, threads)
+    request = replace(request, entry=request.entry.model_copy(update={"app": app}))
+    report = save_project(request, run_survey(request))
+
+    source = None
+    if app.workers is not None:
+        source = GUNICORN_FILE if workers is None else "--workers"
+    spec = read_spec(request.destination)
+    assert spec is not None
+    line = describe_workers(spec, source, is_wsgi=report.is_wsgi, state=report.state)
+    return replace(report, workers=line, warnings=[*report.warnings, *gunicorn.warnings])
 
 
 def _find_entry(

@@ -72,6 +72,9 @@ class SaveReport:
     """Whether the project is a web app."""
     modules: Mapping[str, str] = field(default_factory=dict)
     """Where each torch module runs on a GPU, or why it has no member there."""
+    is_wsgi: bool = False
+    workers: str = ""
+    """For a web app: its processes and threads, and what further ones would gain."""
 
     def __str__(self) -> str:
         formats = ", ".join(f"{count} {name}" for name, count in Counter(self.formats.values()).items())
@@ -82,7 +85,9 @@ class SaveReport:
             if self.is_app:
                 outcome = "a server calls the app only for a client's request, and checks only its members"
             lines.append(f"{self.side_effect}, so no synthetic record has run{runs}; {outcome}")
-        if self.state is not None:
+        if self.workers:
+            lines.append(self.workers)
+        elif self.state is not None:
             lines.append(
                 f"a replica has one worker, because {self.state}; if each worker may have its own state, set "
                 "`serving.transformWorkers`"

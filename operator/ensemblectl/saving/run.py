@@ -16,6 +16,8 @@ from pydantic import ValidationError
 
 from ensemble_operator.api.document import documents
 from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.programs.functions.apps.interfaces import WsgiApp
+from ensemble_runtime.programs.functions.project.entry import find_project_app
 from ensemblectl.checking.verify.report import describe_flips
 from ensemblectl.clients.host.pool import HOSTS
 from ensemblectl.saving.checking.check import ServerCheck, ServerCheckError, check_hash_seeds, describe_faulty_steps
@@ -193,6 +195,7 @@ def _write_folder(
         side_effect=workspace.ledger.side_effect if plain.is_sealed else None,
         has_outside_effects=workspace.ledger.has_outside_effects,
         state=workspace.ledger.state,
+        is_wsgi=isinstance(find_project_app(), WsgiApp),
         record_limit=_explain_record_limit(workspace, observation, cases),
     )
 

@@ -17,6 +17,10 @@ MAX_DURATION_MS = 3_600_000
 """The upper bound of all configurable durations but the request timeout."""
 MAX_TIMEOUT_MS = 24 * MAX_DURATION_MS
 """The upper bound of the request timeout. One scan can take hours on a CPU."""
+DEFAULT_TIMEOUT_MS = 30_000
+DEFAULT_DRAIN_MS = 10_000
+EXIT_SECONDS = 10.0
+"""At a regular stop, a worker of saved functions is killed if it has not exited this long after the drain."""
 
 
 class MlflowPredictions(Choice):
@@ -98,7 +102,13 @@ class Serving(Schema):
     """Timeouts, queue limits, ports, TLS and authentication."""
 
     timeout_ms: float = Field(
-        30_000, gt=0, le=MAX_TIMEOUT_MS, description="Request timeout, including reading the body and queueing."
+        DEFAULT_TIMEOUT_MS,
+        gt=0,
+        le=MAX_TIMEOUT_MS,
+        description=(
+            "Request timeout, including reading the body and queueing. For a web app, queueing does not count, and "
+            "30000 stands for the limits of gunicorn and uvicorn."
+        ),
     )
     batch_delay_ms: float = Field(
         0,
@@ -133,7 +143,10 @@ class Serving(Schema):
     )
     startup_timeout_ms: float = Field(600_000, gt=0, description="Timeout for loading and warming up a member.")
     drain_ms: float = Field(
-        10_000, ge=0, le=MAX_DURATION_MS, description="Grace period for in-flight requests at shutdown."
+        DEFAULT_DRAIN_MS,
+        ge=0,
+        le=MAX_DURATION_MS,
+        description="Grace period for in-flight requests at shutdown. For a web app, 10000 stands for gunicorn's.",
     )
     max_connection_age_ms: float | None = Field(
         None,
@@ -161,7 +174,8 @@ class Serving(Schema):
         "needs, and at least two for each gateway, or one if all transforms are batched or the saved functions are "
         "`stateful`. A worker of saved record functions "
         "runs one record at a time, so a plan with cells on GPUs forks further workers for the records that "
-        "wait for a batch. If `predict` itself runs on GPUs, this is the number for each GPU.",
+        "wait for a batch. If `predict` itself runs on GPUs, this is the number for each GPU. A web app gets "
+        "exactly this number, and by default that of `options.app.workers`.",
         ge=1,
         le=MAX_TRANSFORM_WORKERS,
     )

@@ -2080,7 +2080,8 @@ spec:
                 properties:
                   timeoutMs:
                     default: 30000
-                    description: Request timeout, including reading the body and queueing.
+                    description: Request timeout, including reading the body and queueing. For a web app, queueing does not
+                      count, and 30000 stands for the limits of gunicorn and uvicorn.
                     exclusiveMinimum: true
                     maximum: 86400000
                     minimum: 0
@@ -2125,7 +2126,7 @@ spec:
                     type: number
                   drainMs:
                     default: 10000
-                    description: Grace period for in-flight requests at shutdown.
+                    description: Grace period for in-flight requests at shutdown. For a web app, 10000 stands for gunicorn's.
                     maximum: 3600000
                     minimum: 0
                     type: number
@@ -2165,7 +2166,8 @@ spec:
                       many as the plan needs, and at least two for each gateway, or one if all transforms are batched or the
                       saved functions are `stateful`. A worker of saved record functions runs one record at a time, so a plan
                       with cells on GPUs forks further workers for the records that wait for a batch. If `predict` itself
-                      runs on GPUs, this is the number for each GPU.'
+                      runs on GPUs, this is the number for each GPU. A web app gets exactly this number, and by default that
+                      of `options.app.workers`.'
                     maximum: 256
                     minimum: 1
                     type: integer

@@ -37,6 +37,17 @@ def save(
         list[str] | None,
         typer.Option(metavar="'NAME: VALUE'", help="A header of those requests, such as Content-Type. Repeatable."),
     ] = None,
+    workers: Annotated[
+        str | None,
+        typer.Option(
+            metavar="N|auto",
+            help="The processes of --app; `auto` if it keeps no state. Default: as in gunicorn.conf.py, or 1.",
+        ),
+    ] = None,
+    threads: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="The threads of each, for a WSGI app. Default: as in gunicorn.conf.py, or 1."),
+    ] = None,
     project: Annotated[
         Path | None, typer.Option(metavar="DIR", help="The project's folder. Default: the working directory.")
     ] = None,
@@ -73,6 +84,8 @@ def save(
         path=path,
         method=method,
         headers=parse_headers(header or ()),
+        workers=workers,
+        threads=threads,
         batched=batched,
         verify=not no_verify,
         project=project,

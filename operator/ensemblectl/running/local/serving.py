@@ -7,7 +7,7 @@ import socket
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, Self
@@ -22,11 +22,12 @@ from ensemble_runtime.config.capacity.batch_sizes import PROVISIONAL_VARIABLE, T
 from ensemble_runtime.config.capacity.sizes import shared_memory_bound
 from ensemble_runtime.config.rollouts.updates import SNAPSHOTS_VARIABLE
 from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
+from ensemble_runtime.config.serving import EXIT_SECONDS
+from ensemble_runtime.config.transforms.apps import count_app_workers
 from ensemble_runtime.config.transforms.functions import REHEARSAL_VARIABLE
 from ensemble_runtime.config.transforms.spec import find_app_options, is_stateful
 from ensemble_runtime.data.versions.installed import REPORTED_VARIABLE
 from ensemble_runtime.errors import PortTakenError
-from ensemble_runtime.server.shm.transform_link import EXIT_SECONDS
 from ensemblectl.clients.gateway.server import get_json, is_ready
 from ensemblectl.clients.host.client import start_subcommand
 from ensemblectl.errors import RuntimeEndedError, ServerRefusedError, ServerUnreachableError
@@ -38,6 +39,9 @@ from ensemblectl.util.messages import progress
 
 _POLL_SECONDS = 0.05
 _GRACE_SECONDS = EXIT_SECONDS + 5
+_SIDE_PORT_RANGE = 10_000
+"""The side ports of a web app begin at this number and at twice it, below those that Linux gives to clients."""
+_MAX_TRIED_PORTS = 100
 
 _MAX_SHARED_MEMORY_BYTES = 2**30
 """Limit on the total shared memory when the number of gateways is chosen automatically."""
@@ -218,7 +222,8 @@ def local_runtime_config(
     if find_app_options(config) is not None:
         config = config.model_copy(update={"serving": _add_own_ports(config.serving, listen)})
     needed = count_required_gateways(prepared.ensemble.spec, plan, is_binary=is_binary)
-    if needed == 1 or config.serving.gateways is not None or is_stateful(config):  # each gateway needs a worker
+    has_fixed_workers = is_stateful(config) or count_app_workers(config) is not None
+    if needed == 1 or config.serving.gateways is not None or has_fixed_workers:  # each gateway needs a worker
         return config
     gateways = min(needed, _spare_cores(plan), _MAX_SHARED_MEMORY_BYTES // shared_memory_bound(config))
     if gateways <= 1:
@@ -228,7 +233,7 @@ def local_runtime_config(
 
 def _add_own_ports(serving: Serving, listen: Listen) -> Serving:
     """Give the metrics and the web UI ports of their own, because the HTTP port is a web app's."""
-    metrics_port, page_port = _find_side_ports(listen.port)
+    metrics_port, page_port = _find_side_ports(listen.host, listen.port)
     ports = {"metrics_port": serving.metrics_port or metrics_port}
     if serving.page:
         ports["page_port"] = serving.page_port or page_port
@@ -236,12 +241,22 @@ def _add_own_ports(serving: Serving, listen: Listen) -> Serving:
 
 
 @cache
-def _find_side_ports(main_port: int) -> tuple[int, int]:
-    """Return two free ports. They stay the same for a server, or each new version would need a restart."""
-    with socket.socket() as first, socket.socket() as second:
-        first.bind(("127.0.0.1", 0))
-        second.bind(("127.0.0.1", 0))
-        return first.getsockname()[1], second.getsockname()[1]
+def _find_side_ports(host: str, main_port: int) -> tuple[int, int]:
+    """Return the ports of the metrics and the web UI, such as 18000 and 28000 for 8000.
+
+    Each start gets the same, unless they are taken. They stay for a server, or each new version would need a restart.
+    """
+    first = _SIDE_PORT_RANGE + main_port % _SIDE_PORT_RANGE
+    return _find_next_port(host, first, main_port), _find_next_port(host, first + _SIDE_PORT_RANGE, main_port)
+
+
+def _find_next_port(host: str, first: int, main_port: int) -> int:
+    for port in range(first, first + _MAX_TRIED_PORTS):
+        with suppress(PortTakenError):
+            require_free_port(host, port)
+            if port != main_port:
+                return port
+    raise PortTakenError(f"cannot listen on {host}:{first} or the next ports; set serving.metricsPort and pagePort")
 
 
 def describe_gateway_limit(prepared: PlanningInput, plan: Plan) -> str | None:

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.commands.messages.frames import FrameCall, FrameFailure, FramesRequest
 from ensemble_runtime.commands.table import FRAMES
+from ensemble_runtime.config.serving import EXIT_SECONDS
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE
 from ensemble_runtime.config.transforms.spec import (
     TransformSpec,
@@ -30,7 +31,6 @@ from ensemble_runtime.config.transforms.spec import (
 from ensemble_runtime.data.tables.json_values import JsonText
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.programs.functions.layout import LAYOUT_FILE, EnsembleLayout
-from ensemble_runtime.server.shm.transform_link import EXIT_SECONDS
 from ensemblectl.clients.gateway.files import to_object_array
 from ensemblectl.clients.gateway.function_calls import Outcome, RecordClient, dump_records
 from ensemblectl.clients.gateway.inference import ITEM_NUMBER, InferenceResult

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 from urllib.parse import quote
 
-from pydantic import Field, StringConstraints
+from pydantic import Field, PlainValidator, StringConstraints, WithJsonSchema
 
 from ensemble_runtime.config.base import MAX_MEMBERS, Name, Schema, optional
+from ensemble_runtime.config.serving import MAX_DURATION_MS, MAX_TIMEOUT_MS, MAX_TRANSFORM_WORKERS
 from ensemble_runtime.config.transforms.base import ItemSignature, ItemSpec, TransformOptions
 from ensemble_runtime.migrations.saved_folders import OLD_FUNCTIONS_ROLES
 
@@ -28,12 +29,31 @@ LIST_KEY = "input"
 JSON_TYPE = "application/json"
 FORM_TYPE = "application/x-www-form-urlencoded"
 MULTIPART_TYPE = "multipart/form-data"
+AUTO_WORKERS: Final = "Auto"
+MAX_APP_THREADS = 1024
 
 _HeaderName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9_.-]+$", max_length=256)]
 _HeaderValue = Annotated[str, StringConstraints(pattern=r"^[ -~]*$", max_length=4096)]
 _VariableName = Annotated[str, StringConstraints(pattern=r"^[^=\x00]+$", max_length=256)]
 _Path = Annotated[str, Field(pattern=r"^[^\x00]+$", max_length=4096)]
 _AbsolutePath = Annotated[str, Field(pattern=r"^/[^\x00]*$", max_length=4096)]
+
+
+def _check_workers(value: object) -> int | str:
+    if value == AUTO_WORKERS:
+        return AUTO_WORKERS
+    if type(value) is int and 1 <= value <= MAX_TRANSFORM_WORKERS:
+        return value
+    raise ValueError(f"got {value!r}, expected an integer from 1 to {MAX_TRANSFORM_WORKERS}, or {AUTO_WORKERS}")
+
+
+_Workers = Annotated[
+    int | str,
+    PlainValidator(_check_workers),
+    WithJsonSchema(
+        {"x-kubernetes-int-or-string": True, "pattern": "^Auto$", "minimum": 1, "maximum": MAX_TRANSFORM_WORKERS}
+    ),
+]
 
 
 class GpuNeeds(Schema):
@@ -45,12 +65,24 @@ class GpuNeeds(Schema):
 
 
 class AppOptions(Schema):
-    """The request with which `save`, the checks and the live analysis post a record to a web app."""
+    """The request with which `save` and the checks send a record to a web app, and the settings of its own server."""
 
     path: str = Field(pattern=r"^/[^\x00-\x1f#]*$", max_length=2048, description="The path, with any query.")
     content_type: _HeaderValue = Field(JSON_TYPE, description="The media type, which decides how a record is encoded.")
     headers: dict[_HeaderName, _HeaderValue] = Field(
         {}, max_length=32, description="Further headers. `$NAME` in a value stands for an environment variable."
+    )
+    workers: _Workers | None = optional(
+        "Its processes, or Auto for as many as the plan needs. Default: 1. `serving.transformWorkers` overrides it."
+    )
+    threads: int | None = optional("The threads of each process of a WSGI app. Default: 1.", ge=1, le=MAX_APP_THREADS)
+    timeout_ms: float | None = optional(
+        "gunicorn's `timeout`, for a WSGI app with one thread. `serving.timeoutMs` overrides it.",
+        gt=0,
+        le=MAX_TIMEOUT_MS,
+    )
+    drain_ms: float | None = optional(
+        "gunicorn's `graceful_timeout`. Default: 30000. `serving.drainMs` overrides it.", ge=0, le=MAX_DURATION_MS
     )
 
     @property

@@ -10,8 +10,6 @@ DISCONNECTED_EXIT_CODE = 100
 """The exit code of a worker whose gateway has closed their connection. No `EnsembleError` has this code."""
 PENDING_WORK_SECONDS = 4.0
 """At a regular stop, the async tasks of saved functions have this long to finish, and then so do their threads."""
-EXIT_SECONDS = 10.0
-"""A worker of saved functions is killed if it has not exited this long after a regular stop."""
 
 _GREETING = struct.Struct("<II")
 """A worker's number and pid."""

@@ -23,6 +23,7 @@ from ensemble_runtime.config import DeviceKind, Member, ModelSource, RuntimeConf
 from ensemble_runtime.config.capacity.batch_sizes import PROVISIONAL_VARIABLE, Tuning
 from ensemble_runtime.config.capacity.sharding import expand_config
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
+from ensemble_runtime.config.serving import EXIT_SECONDS
 from ensemble_runtime.config.transforms.functions import REPLICA_VARIABLE
 from ensemble_runtime.config.transforms.spec import (
     find_functions_options,
@@ -43,7 +44,6 @@ from ensemble_runtime.server.combiner import run_combination
 from ensemble_runtime.server.shm.arena import SERVICES, Arena, fit_default_queue, gateway_roles
 from ensemble_runtime.server.shm.codes import FAILED, READY, STARTING
 from ensemble_runtime.server.shm.doorbells import Doorbells
-from ensemble_runtime.server.shm.transform_link import EXIT_SECONDS
 from ensemble_runtime.server.shm.transform_table import WORKER_SETS, format_transform_role
 from ensemble_runtime.server.supervise import fork_server, recovery
 from ensemble_runtime.server.supervise.listeners import Listeners

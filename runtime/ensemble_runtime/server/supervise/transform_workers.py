@@ -9,11 +9,12 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 
+from ensemble_runtime.config.serving import EXIT_SECONDS
 from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.errors import EnsembleError, StartupError
 from ensemble_runtime.models.engines.tuning_cache import TuningCache
 from ensemble_runtime.server.shm.arena import Arena
-from ensemble_runtime.server.shm.transform_link import DISCONNECTED_EXIT_CODE, EXIT_SECONDS
+from ensemble_runtime.server.shm.transform_link import DISCONNECTED_EXIT_CODE
 from ensemble_runtime.server.shm.transform_table import WORKER_SETS, format_transform_role
 from ensemble_runtime.server.supervise.processes import ProcessRecord, describe_status, error_from_exit_code, kill
 from ensemble_runtime.server.supervise.program_server import ProgramServer
