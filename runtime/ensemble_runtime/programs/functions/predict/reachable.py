@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.programs.functions.predict.methods import ROUTED_METHODS, get_own_attribute
+from ensemble_runtime.programs.functions.predict.native_state import KERAS_PACKAGES
 
 # fmt: off
 _OPAQUE_PACKAGES = frozenset((
@@ -21,8 +22,7 @@ _OPAQUE_PACKAGES = frozenset((
     "pathlib", "queue", "tensorflow", "threading", "weakref",
 ))
 """Their objects change without any effect on an output, so only their identity counts."""
-_KERAS_PACKAGES = frozenset(("keras", "tf_keras"))
-_LIBRARIES = _OPAQUE_PACKAGES | _KERAS_PACKAGES | sys.stdlib_module_names | {
+_LIBRARIES = _OPAQUE_PACKAGES | KERAS_PACKAGES | sys.stdlib_module_names | {
     "catboost", "lightgbm", "numpy", "scipy", "sklearn", "timm", "torch", "torchvision", "transformers", "xgboost",
 }
 """The globals of their code are no settings of a model. Any other package may be the user's."""
@@ -50,6 +50,8 @@ class Reachable:
         self.tensors: list[Any] = []
         self.modules: list[Any] = []
         """Those of torch."""
+        self.instances: list[Any] = []
+        """The objects with attributes, and the layers and variables of Keras."""
         self.names = set(_ENTRY_METHODS)
         """The attributes and globals that the user's code names."""
         self._namespaces: list[Any] = []
@@ -144,9 +146,10 @@ class Reachable:
         return [*items, type(container), getattr(container, "__dict__", None) or None]
 
     def _visit_object(self, value: Any) -> Iterable[Any]:
+        self.instances.append(value)
         owner = type(value)
         packages = {_get_package(base.__module__) for base in owner.__mro__}
-        if packages & _KERAS_PACKAGES:
+        if packages & KERAS_PACKAGES:
             return self._visit_keras_object(value)
         if isinstance(value, bytearray | array):
             self.buffers.append(value)
@@ -167,8 +170,10 @@ class Reachable:
     def _visit_keras_object(self, value: Any) -> Iterator[Any]:
         """Keras keeps counters and caches in its layers, so only weights and the user's own attributes count."""
         for variable in getattr(value, "weights", ()):
+            self.instances.append(variable)
             yield getattr(variable, "_value", None)
         for layer in getattr(value, "_flatten_layers", list)():
+            self.instances.append(layer)
             if _get_package(type(layer).__module__) not in _LIBRARIES:
                 self._namespaces.append(vars(layer))
                 yield type(layer)

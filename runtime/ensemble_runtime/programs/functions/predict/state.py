@@ -2,7 +2,7 @@
 
 The check runs before each call of a member, so it compares flat lists in C. It covers every attribute, item and
 variable that `reachable` finds, and all bytes of the arrays and tensors (`weights`). It cannot see into a compiled
-library, for which only the sampled calls on both methods remain.
+library, so it watches the methods that could change a model there (`native_state`).
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 
 from ensemble_runtime.programs.functions.predict.methods import get_own_attribute
+from ensemble_runtime.programs.functions.predict.native_state import NativeState
 from ensemble_runtime.programs.functions.predict.reachable import Reachable, list_code_names
 from ensemble_runtime.programs.functions.predict.weights import MAX_COMPARED_BYTES, Weights
 
@@ -39,14 +40,16 @@ class ModelState:
     """A snapshot of a model as it is now, but in eval mode, in which members are built."""
 
     def __init__(self, model: Any, *, patches_torch: bool = True, is_reloaded: bool = False) -> None:
-        """See `Weights` for the options. `save` leaves torch alone, because it runs in the user's process."""
+        """See `Weights` for the options. `save` patches no library, because it runs in the user's process."""
         self._model = model
         self._copy_weights = partial(Weights, patches_torch=patches_torch, is_reloaded=is_reloaded)
         self._has_run = False
-        self._take_snapshot()
+        reachable = Reachable(model)
+        self._native = NativeState(reachable.instances if patches_torch else ())
+        """No later snapshot replaces it, because such a change is never the filling of a cache."""
+        self._take_snapshot(reachable)
 
-    def _take_snapshot(self) -> None:
-        reachable = Reachable(self._model)
+    def _take_snapshot(self, reachable: Reachable) -> None:
         self._elements = reachable.elements
         dicts = list(filter(_has_version, reachable.containers))
         others = list(filterfalse(_has_version, reachable.containers))
@@ -81,7 +84,8 @@ class ModelState:
     def is_unchanged(self) -> bool:
         """Return whether a member that was built from the snapshot still stands for the model."""
         try:
-            return self.is_in_eval_mode() and self._has_same_values() and self._weights.is_unchanged()
+            has_same_settings = self.is_in_eval_mode() and self._has_same_values()
+            return has_same_settings and self._weights.is_unchanged() and self._native.is_unchanged()
         except Exception:  # a new value is compared with `==`, which arrays reject, and which may run any code
             return False
 
@@ -95,7 +99,7 @@ class ModelState:
         if self.is_unchanged():
             return False
         if is_first_call:
-            self._take_snapshot()
+            self._take_snapshot(Reachable(self._model))
         return not is_first_call
 
     def _has_same_values(self) -> bool:
