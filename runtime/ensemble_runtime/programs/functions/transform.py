@@ -8,6 +8,7 @@ import zipfile
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE, PROJECT_ROLE, FunctionsOptions
@@ -197,6 +198,10 @@ class SavedRecordFunctions(SavedFunctions, RecordTransform):
     @abstractmethod
     def run_requests(self, requests: Requests, context: RunContext) -> Iterator[RequestOutcome]:
         """Yield the outcome of each request. There are several only with `shares_calls`."""
+
+    def find_written_file(self) -> Path | None:
+        """See `RecordTransform.find_written_file`."""
+        return Surroundings.from_options(self.options).find_written_file()
 
     def read_tensors(self, item: Tensors) -> Items:
         """Return the record in the inputs of one item, which have no batch axis."""

@@ -11,6 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -188,6 +189,10 @@ class RecordTransform(Transform[FunctionsOptions]):
     @abstractmethod
     def run_records(self, items: Sequence[Tensors], context: RunContext) -> list[Tensors]:
         """Return the result of one item, or those of several if the function is batched."""
+
+    def find_written_file(self) -> Path | None:
+        """Return a file that the code has written in an earlier server, and that may change its results."""
+        return None
 
     def find_replaced_members(self, ensemble: Transformable | None) -> frozenset[str]:
         """Return the members of `predict` whose files are not those that `save` has built from its models."""

@@ -33,6 +33,7 @@ from ensemble_runtime.errors import VerificationError
 from ensemble_runtime.programs.transforms.base import InvalidItemError
 from ensemble_runtime.programs.transforms.chain import Chain
 from ensemble_runtime.programs.transforms.validation import check_row_lengths, conform_tensors
+from ensemble_runtime.programs.transforms.worker_interface import RecordTransform
 from ensemble_runtime.programs.verification.digests import hash_transforms
 from ensemble_runtime.programs.verification.known_outputs import KnownOutputs
 from ensemble_runtime.programs.verification.replay import Replay
@@ -213,8 +214,8 @@ def check_transforms(
         return False
 
     clock = samples.provenance.clock
-    reads_external_paths = _has_external_paths(config)
-    if reads_external_paths:  # another job may update them, so they change with the time as the clock does
+    changing_files = _name_changing_files(chain, config)
+    if changing_files is not None:  # they change with the time, as the clock does
         clock = ClockUse(tuple(spec.name for spec in chain.row_signature.inputs), clock.members, results=True)
     check = TransformCheck(chain, clock, runs_own_methods=runs_own_methods)
     seconds = min(_RUN_SECONDS, config.serving.startup_timeout_ms / 1000 / 4)
@@ -229,13 +230,18 @@ def check_transforms(
             cpu_deadline = min(cpu_deadline, time.process_time() + cpu_seconds)
         if time.monotonic() > deadline or time.process_time() > cpu_deadline:
             break
-    _report(check, "`externalPaths`" if reads_external_paths else "the clock")
+    _report(check, changing_files or "the clock")
     return check.checked_records > 0
 
 
-def _has_external_paths(config: RuntimeConfig) -> bool:
+def _name_changing_files(chain: Chain, config: RuntimeConfig) -> str | None:
+    """Return the files that another job, or the program itself, may have changed since `save`."""
+    transform = chain.transforms[0]
+    written = transform.find_written_file() if isinstance(transform, RecordTransform) else None
+    if written is not None:
+        return f"files that it has written, such as {written}"
     options = find_functions_options(config)
-    return options is not None and bool(options.external_paths)
+    return "`externalPaths`" if options is not None and options.external_paths else None
 
 
 def _report(check: TransformCheck, changing_source: str) -> None:

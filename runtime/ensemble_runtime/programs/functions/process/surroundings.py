@@ -45,6 +45,15 @@ class Surroundings:
         is_serving = REPLICA_VARIABLE in os.environ and REHEARSAL_VARIABLE not in os.environ
         return Surroundings(options.external_paths, options.written_paths, folder, options.discard_writes, is_serving)
 
+    def find_written_file(self) -> Path | None:
+        """Return a file that an earlier server has kept, such as a retrained model. Logs change no result."""
+        if not self.is_serving or self.folder is None:
+            return None
+        for path in Path(self.folder).rglob("*"):
+            if ".log" not in path.suffixes and path.is_file() and path.stat().st_size:
+                return path
+        return None
+
     def require_external_paths(self) -> None:
         """Raise `ModelUnavailableError` if a server lacks a path that the functions read."""
         for path in self.external:
