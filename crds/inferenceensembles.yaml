@@ -2259,6 +2259,10 @@ spec:
                     maximum: 65535
                     minimum: 1
                     type: integer
+                  accessLog:
+                    description: 'Whether a web app logs each request, and not only those with a status from 500. Default:
+                      true.'
+                    type: boolean
                   tracing:
                     description: Export a span for each request and member to an OpenTelemetry collector.
                     type: object

@@ -204,12 +204,15 @@ def _metrics() -> Iterator[Line]:
     from ensemble_operator.controller.metrics import EnsembleState, Metrics
     from ensemble_runtime.server.gateway.telemetry.counters import RequestCounters
     from ensemble_runtime.server.gateway.telemetry.prometheus import EnsembleCollector
+    from ensemble_runtime.server.shm.route_table import RouteCounters, RouteTable
 
     config = SimpleNamespace(name="", version="", serving=SimpleNamespace(prediction_log=True), explanation=True)
     pipeline: Any = SimpleNamespace(config=config, in_flight=0, health=_build_health)
     client: Any = SimpleNamespace(name="client", requests=0, in_flight=0)
     counters = RequestCounters(["member"])
     counters.record_missing(["member"])
+    routes = RouteCounters(RouteTable(1), 0)
+    routes.record("/route", "GET", 200, 0)
     operator = Metrics()
     operator.request("GET", "pods", 200)
     operator.show_devices({("type", "used"): 1})
@@ -218,7 +221,7 @@ def _metrics() -> Iterator[Line]:
         counted.labels("")
     samples = {
         sample.name: sorted(sample.labels)
-        for metric in (*EnsembleCollector(pipeline, counters, [client]).collect(), *operator.registry.collect())
+        for metric in (*EnsembleCollector(pipeline, counters, [client], routes).collect(), *operator.registry.collect())
         for sample in metric.samples
         if not sample.name.endswith("_created")
     }

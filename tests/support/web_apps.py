@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import requests
+import yaml
 
 from ensemblectl.running.local.serving import find_free_port
 from support.projects import Project
@@ -21,7 +23,7 @@ from support.testbed.processes import wait_for
 BODIES = [{"a": row / 7 - 1, "b": 1 - row / 9} for row in range(16)]
 
 _FLASK = """
-    import hashlib, os, sqlite3, time
+    import hashlib, os, sqlite3, threading, time
     import joblib, numpy as np
     from flask import Flask, Response, abort, jsonify, redirect, render_template, request, session, url_for
 
@@ -88,6 +90,27 @@ _FLASK = """
         def sleep():
             time.sleep(float(request.args["seconds"]))
             return "slept"
+
+        arrivals = []
+
+        @app.get("/meet")
+        def meet():
+            arrivals.append(threading.get_ident())
+            while len(arrivals) < int(request.args["count"]):
+                time.sleep(0.01)
+            return jsonify(threads=len(set(arrivals)), multithread=request.environ["wsgi.multithread"])
+
+        @app.get("/after")
+        def after():
+            mark, seconds = request.args["mark"], float(request.args["seconds"])
+            response = Response(str(os.getpid()))
+            response.call_on_close(lambda: (time.sleep(seconds), open(mark, "w").close()))
+            return response
+
+        @app.before_request
+        def check_host():
+            if request.host == "stranger":
+                abort(400)
 
         @app.get("/crash")
         def crash():
@@ -210,6 +233,29 @@ _FASTAPI = """
     def later(tasks: BackgroundTasks):
         tasks.add_task(log, "background")
 
+    @app.get("/after")
+    def after(mark: str, seconds: float, tasks: BackgroundTasks, blocks: bool = False):
+        def work():
+            time.sleep(seconds)
+            open(mark, "w").close()
+
+        async def work_in_loop():
+            work()
+
+        tasks.add_task(work_in_loop if blocks else work)
+        return os.getpid()
+
+    @app.get("/quiet")
+    def quiet():
+        async def generate():
+            yield await asyncio.sleep(3600)
+
+        return StreamingResponse(generate(), media_type="text/event-stream")
+
+    @app.get("/too-long")
+    def too_long():
+        return Response(b"longer", headers={"Content-Length": "4"})
+
     @app.get("/crash")
     def crash():
         os.abort()
@@ -267,12 +313,23 @@ def save_app(project: Project, folder: Path, target: str, *options: str, **argum
     return done.stderr
 
 
+def copy_with_settings(saved: Path, root: Path, *, app: dict | None = None, **settings) -> Path:
+    """Copy a saved folder, with further fields of its spec and of `options.app`."""
+    folder = shutil.copytree(saved, root / "saved")
+    manifest = yaml.safe_load((folder / "ensemble.yaml").read_text())
+    manifest["spec"] |= settings
+    manifest["spec"]["transforms"][0]["options"]["app"] |= app or {}
+    (folder / "ensemble.yaml").write_text(yaml.safe_dump(manifest))
+    return folder
+
+
 @dataclass
 class Server:
     """A server on a loopback port."""
 
     port: int
     log: Path
+    process: subprocess.Popen
 
     @property
     def url(self) -> str:
@@ -308,14 +365,14 @@ def _run_server(arguments: list[str], port: int, log: Path, ready: str, **option
     with process:
         try:
             wait_for(is_ready, "the server")
-            yield Server(port, log)
+            yield Server(port, log, process)
         finally:
             process.terminate()
 
 
-def serve_saved_app(folder: Path, *options: str, variables: dict[str, str] | None = None):
+def serve_saved_app(folder: Path, *options: str, variables: dict[str, str] | None = None, port: int | None = None):
     """Run `up`."""
-    port = find_free_port("127.0.0.1")
+    port = port or find_free_port("127.0.0.1")
     arguments = ["ensemblectl", "up", str(folder / "ensemble.yaml"), "--port", str(port), *options]
     return _run_server(arguments, port, folder.with_suffix(".log"), "  curl", env=os.environ | (variables or {}))
 

@@ -165,7 +165,7 @@ def _describe_record_workers(
     assert options is not None and profile.transform is not None
     takes_files = any(tensor.media_types for tensor in options.inputs)
     waits_alone = options.predict or (takes_files and options.outputs is not None)
-    shared_bytes = profile.transform.shared_bytes
+    shared_bytes = _get_shared_bytes(spec, profile)
     if shared_bytes:
         record_bytes = max(0, max(point.memory_bytes for point in profile.points) - shared_bytes)
         stage = replace(
@@ -179,8 +179,7 @@ def _describe_record_workers(
     suits_all_runtimes = options.reads_members and not options.batched
     forks_for_waiting = waits_alone and bool(shared_bytes)
     waiting_workers = _MAX_WAITING_WORKERS if forks_for_waiting else IN_FLIGHT
-    may_have_state = is_stateful(spec) or count_app_workers(spec) is not None
-    if may_have_state or (stage.has_fixed_workers and not forks_for_waiting):
+    if is_stateful(spec) or (stage.has_fixed_workers and not forks_for_waiting):
         waiting_workers = 0
     return replace(
         stage,
@@ -189,6 +188,12 @@ def _describe_record_workers(
         allows_in_place=allows_in_place(spec) and (stage.is_local or suits_all_runtimes),
         shares_calls=not options.predict,
     )
+
+
+def _get_shared_bytes(spec: EnsembleSpec, profile: Profile) -> int:
+    """A worker that replaces one of a web app imports it again, and then shares no memory."""
+    assert profile.transform is not None
+    return profile.transform.shared_bytes if count_app_workers(spec) is None else 0
 
 
 def _build_stage(spec: EnsembleSpec, profile: Profile, local_cores: int | None, item_seconds: float) -> TransformStage:

@@ -141,8 +141,7 @@ def save(
     has_rule = rule is not None or weights is not None
     has_function = any(function is not None for function in (predict, combine, postprocess))
     app_options = _read_app(app, path, method, headers, has_conflict=any((has_function, has_rule, batched, explain)))
-    if app is None and (workers is not None or threads is not None):
-        raise SaveError("--workers and --threads need --app; for a function, set `serving.transformWorkers`")
+    _check_server_arguments(app, workers, threads)
     last_function = _choose_last_function(combine, postprocess, predict, has_rule=has_rule)
     destination = Path(folder).expanduser()
     options = Options(include, exclude, batched=batched, verify=verify, explain=explain, manifest=manifest)
@@ -184,6 +183,11 @@ def _read_app(
     if has_conflict:
         raise SaveError("`app` is the whole ensemble; remove any other function or rule, `batched` and `explain`")
     return read_app_options(path, headers or {}, method)
+
+
+def _check_server_arguments(app: Any, workers: int | str | None, threads: int | None) -> None:
+    if app is None and (workers is not None or threads is not None):
+        raise SaveError("--workers and --threads need --app; for a function, set `serving.transformWorkers`")
 
 
 def _save_app(request: Request, workers: int | str | None, threads: int | None) -> SaveReport:

@@ -219,6 +219,9 @@ class Serving(Schema):
         description="Dedicated metrics port, without TLS or authentication. Metrics are then served on no other port.",
     )
 
+    access_log: bool | None = optional(
+        "Whether a web app logs each request, and not only those with a status from 500. Default: true."
+    )
     tracing: Tracing | None = Field(
         None, description="Export a span for each request and member to an OpenTelemetry collector."
     )

@@ -39,6 +39,11 @@ def resolve_serving(ensemble: Transformable) -> Serving:
     return serving.model_copy(update=changes)
 
 
+def get_graceful_seconds(ensemble: Transformable) -> float:
+    """Return for how long after the start of a stop a web app may work in the background, or 0 if it is no app."""
+    return 0.0 if find_app_options(ensemble) is None else ensemble.serving.drain_ms / 1000
+
+
 def choose_app_timeout(serving: Serving, app: AppOptions, *, is_sync: bool) -> float:
     """Return the seconds for which a request may make no progress.
 

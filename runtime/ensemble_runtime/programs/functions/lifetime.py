@@ -18,6 +18,7 @@ import signal
 import stat
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -50,10 +51,14 @@ class Lifetime:
         self._files = weakref.WeakSet[Any]()
         """Those that the program holds open. They are remembered, because `gc.freeze` hides them from a search."""
         self._flushes = 0
+        self._lock = threading.RLock()
+        """The threads of a web app end their requests at the same time."""
 
     def find_files(self) -> None:
         """Remember the files that the program holds open, and flush them, so that no fork repeats their buffers."""
-        self._files.update(file for file in _list_written_files() if file not in self._inherited)
+        files = [file for file in _list_written_files() if file not in self._inherited]
+        with self._lock:
+            self._files.update(files)
         self._call_on_files("flush")
         _flush_standard_streams()
 
@@ -76,16 +81,19 @@ class Lifetime:
                 return Path(file.name).name
         return None
 
-    def end(self, seconds: float) -> None:
-        """End the program in the main thread. Its tasks, and then its threads, have a limited time to finish."""
+    def end(self, seconds: float, deadline: float = 0.0) -> None:
+        """End the program in the main thread. Its tasks, a lifespan and its threads each have `seconds` to finish.
+
+        The last two may also take until a `deadline`, on the clock of `time.monotonic`.
+        """
         cancelled = finish_tasks(seconds)
         if cancelled:
             logger.warning("cancelled %d async tasks that were still running %g s after the stop", cancelled, seconds)
         self.find_files()  # the next steps may hang
         app = find_project_app()
         if app is not None:
-            app.stop(seconds)
-        with _limit_wait(seconds):
+            app.stop(max(seconds, deadline - time.monotonic()))
+        with _limit_wait(max(seconds, deadline - time.monotonic())):
             threading._shutdown()  # type: ignore[attr-defined]
         atexit._run_exitfuncs()
         logging.shutdown()
@@ -98,13 +106,14 @@ class Lifetime:
         self._call_on_files("close")
 
     def _call_on_files(self, method: str) -> None:
-        for file in sorted(self._files, key=_find_layer):
-            try:
-                getattr(file, method)()
-            except ValueError:  # the program has closed it
-                self._files.discard(file)
-            except OSError as error:
-                logger.error("a file of the functions cannot be written: %s", error)
+        with self._lock:
+            for file in sorted(self._files, key=_find_layer):
+                try:
+                    getattr(file, method)()
+                except ValueError:  # the program has closed it
+                    self._files.discard(file)
+                except OSError as error:
+                    logger.error("a file of the functions cannot be written: %s", error)
 
 
 def _drop_inherited_exit_handlers() -> None:
@@ -158,7 +167,7 @@ def _limit_wait(seconds: float) -> Iterator[None]:
     try:
         yield
     except TimeoutError:
-        logger.warning("a thread of the functions was still running %g s after the stop", seconds)
+        logger.warning("a thread of the functions was still running %.0f s after the stop", seconds)
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, earlier)

@@ -117,6 +117,8 @@ class Members(ABC):
 
     runs_side_by_side = True
     """Whether a call of several members takes no longer than one of the slowest."""
+    overlaps_calls = False
+    """Whether several threads may be in `predict` at once."""
     served = CallOutcome.CELL
     """The outcome of a call that a member has served."""
     position = 0

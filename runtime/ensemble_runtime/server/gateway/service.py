@@ -38,6 +38,7 @@ from ensemble_runtime.server.gateway.telemetry.counters import RequestCounters, 
 from ensemble_runtime.server.gateway.telemetry.progress import ProgressTable
 from ensemble_runtime.server.gateway.telemetry.tracing import RequestTracer
 from ensemble_runtime.server.shm.gateway_tables import GatewayTables, RecentErrors, SharedCounters
+from ensemble_runtime.server.shm.route_table import RouteCounters
 
 if TYPE_CHECKING:
     from ensemble_runtime.server.gateway.telemetry.prediction_log import PredictionLogger
@@ -116,6 +117,7 @@ class InferenceService:
         self._was_ready = tables.was_ready[gateway]
         self._hints: set[str] = set()
         self.recent_errors = RecentErrors(tables, gateway)
+        self.routes = RouteCounters(tables.routes, gateway) if serves_app(config) else None
         self.has_categories = tables.unknown_categories.is_used
         """One shared word: whether any member has categories."""
         self.unknown_categories = UnknownCategoryReporter(is_shard=config.shard is not None)

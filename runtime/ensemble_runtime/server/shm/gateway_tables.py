@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.capacity.sizes import CLIENT_LINES, REGIONS_BYTES, queue_rows
 from ensemble_runtime.server.shm.rings import BumpAllocator, SharedText
+from ensemble_runtime.server.shm.route_table import RouteTable
 from ensemble_runtime.server.shm.unknown_categories import UnknownCategoryTable
 
 REQUEST_WORDS = 152
@@ -88,6 +89,7 @@ class GatewayTables:
         self.clients = ClientTable(allocator, len(gateways), shared) if shared and serving.api_keys else None
         self.regions = RegionRegistry(allocator, shared) if shared and serving.shared_memory else None
         self.unknown_categories = UnknownCategoryTable(config, queue_rows(config) * len(gateways), len(gateways))
+        self.routes = RouteTable(len(gateways))
 
     @staticmethod
     def alone(config: RuntimeConfig) -> GatewayTables:

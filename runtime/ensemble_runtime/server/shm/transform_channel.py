@@ -14,7 +14,8 @@ Saved record functions get `Run` in place of `Start`, with several tasks. Each i
 one `Answered`, `Failed` or `Dropped`. The rows of each call of cells take the way above, unless `CallFailed` ends it.
 
 An HTTP request to a web app is such a task too. Its worker sends `Responded` for each piece of the response, and waits
-for `Continue` or `Drop` after all but the last.
+for `Continue` or `Drop` after all but the last. A WSGI worker is busy until it has closed the response, so its task
+ends with `Closed`.
 
 With a memory budget, an `Estimate` comes first. It is a task of its own, which ends with `Estimated` in place of
 `Finished`, and the item may then start in another worker.
@@ -224,7 +225,7 @@ class Answered(NamedTuple):
 
 
 class Responded(NamedTuple):
-    """A piece of the response of a web app. The last one ends its task."""
+    """A piece of the response of a web app. The last one ends the task of an ASGI worker."""
 
     task: int
     status: int
@@ -236,6 +237,14 @@ class Responded(NamedTuple):
     is_last: bool
     closes: bool
     """Whether the connection must end with this response."""
+    route: str = ""
+    """In the first piece: the pattern that the app's framework has matched, if it is known."""
+
+
+class Closed(NamedTuple):
+    """The end of a request to a WSGI app, whose response is complete or was dropped."""
+
+    task: int
 
 
 class Continue(NamedTuple):
@@ -251,7 +260,20 @@ class Dropped(NamedTuple):
 
 
 Command = Estimate | Start | Run | Fill | Merge | Drop | CallFailed | Continue
-Reply = Estimated | Opened | Offer | Filled | Merged | CallEnded | Finished | Failed | Answered | Responded | Dropped
+Reply = (
+    Estimated
+    | Opened
+    | Offer
+    | Filled
+    | Merged
+    | CallEnded
+    | Finished
+    | Failed
+    | Answered
+    | Responded
+    | Closed
+    | Dropped
+)
 
 
 def _reduce_array(values: Array) -> Any:

@@ -41,8 +41,8 @@ class TransformTable:
         # The supervisor.
         self.is_running = allocator.words(WORKER_SETS)
         """By set: 1 from its start until all its processes have exited."""
-        self.is_stopping = allocator.words(1)
-        """1 once the runtime stops regularly, so that the gateways' exit is no crash."""
+        self.stopping_since = allocator.words(1)
+        """Since when the runtime stops regularly, so that the gateways' exit is no crash. Otherwise 0."""
         self.retired_since = allocator.words(WORKER_SETS)
         """By set: since when no version needs it, in CLOCK_MONOTONIC nanoseconds. Otherwise 0."""
         self.pids = allocator.words(count)
@@ -86,6 +86,8 @@ class TransformTable:
         """The most such tasks that the worker should hold, and the most records in one; see `Pace`."""
         self.task_nanoseconds = allocator.words(count)
         """The recent time of such a task."""
+        self.wsgi_threads = allocator.words(count)
+        """The threads that serve a WSGI app. It is 0 for any other program."""
         self.started_task = allocator.words(count)
         """The number of the latest such task that it has begun."""
         self.load_errors = [SharedText(allocator.bytes(_ERROR_BYTES)) for _ in range(count)]
@@ -112,6 +114,11 @@ class TransformTable:
     def list_set(self, worker_set: int) -> range:
         """Return the workers of a set."""
         return range(worker_set * self.count, (worker_set + 1) * self.count)
+
+    def find_stop_time(self, worker_set: int) -> float | None:
+        """Return the `time.monotonic` at which the regular stop of a set has begun, or None if it has not."""
+        times = filter(None, (self.stopping_since[0], self.retired_since[worker_set]))
+        return min((nanoseconds / 1e9 for nanoseconds in times), default=None)
 
     def has_loaded(self, worker_set: int) -> bool:
         """Return whether each worker of a set has been ready since the set was started."""

@@ -2,6 +2,8 @@
 
 The workers share its pages, and one that ends is replaced in milliseconds. It never runs a record. If the program
 would not survive a fork, it exits, and each worker then loads the program itself. Each set of workers has one.
+
+That of a web app outlives its workers in either case, so that the files which they have written do too.
 """
 
 from __future__ import annotations
@@ -11,6 +13,8 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 
+from ensemble_runtime.config.transforms.spec import find_app_options
+from ensemble_runtime.programs.functions.project.scratch import hold_folders
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.doorbells import Doorbells
 from ensemble_runtime.server.supervise.fork_server import READY, serve_fork_requests
@@ -67,6 +71,8 @@ class ProgramServer:
         run_worker = load_shared_program(arena, doorbells, self.worker_set)
         if run_worker is None:
             self._server_end.send(_DECLINED)
+            if find_app_options(arena.config) is not None:
+                hold_folders()
             return 0
         return serve_fork_requests(self._server_end, supervisor, partial(_run_worker, run_worker, register))
 

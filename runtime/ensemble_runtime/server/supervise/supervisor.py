@@ -24,6 +24,7 @@ from ensemble_runtime.config.capacity.batch_sizes import PROVISIONAL_VARIABLE, T
 from ensemble_runtime.config.capacity.sharding import expand_config
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
 from ensemble_runtime.config.serving import EXIT_SECONDS
+from ensemble_runtime.config.transforms.apps import count_app_workers, get_graceful_seconds
 from ensemble_runtime.config.transforms.functions import REPLICA_VARIABLE
 from ensemble_runtime.config.transforms.spec import (
     find_functions_options,
@@ -219,6 +220,8 @@ class Supervisor:
         self._transform_workers = {format_transform_role(worker): worker for worker in arena.transforms.workers}
         forks_workers = runs_records(config) and not config.has_gpu_workers  # CUDA does not survive a fork
         self._program_servers = list(map(ProgramServer, range(WORKER_SETS))) if forks_workers else []
+        self._forks_replacements = count_app_workers(config) is None
+        """An app may have replaced its files, so a worker that replaces another imports it again, as in gunicorn."""
         programs = [server.role for server in self._program_servers]
         roles = [*programs, COMBINER, *map(str, processes), *self._transform_workers, *self._gateways]
         self._uses_fork_server = any(map(self._from_fork_server, processes)) and not config.in_place
@@ -284,7 +287,8 @@ class Supervisor:
         if self._gateway_pids() and now <= self._kill_at:
             return False
         self._signal_gateways(signal.SIGKILL)  # a worker ends when its connection closes
-        self._kill_workers_at = min(self._kill_workers_at, now + EXIT_SECONDS)
+        graceful_end = self.arena.transforms.stopping_since[0] / 1e9 + get_graceful_seconds(self.arena.config)
+        self._kill_workers_at = min(self._kill_workers_at, max(now, graceful_end) + EXIT_SECONDS)
         return not list_ending_pids(self.arena, self.arena.transforms.workers) or now > self._kill_workers_at
 
     def _wait(self, wakeup: socket.socket) -> None:
@@ -313,7 +317,7 @@ class Supervisor:
             return
         logger.info("stopping")
         self._stopping = True
-        self.arena.transforms.is_stopping[0] = 1
+        self.arena.transforms.stopping_since[0] = time.monotonic_ns()
         self._kill_at = time.monotonic() + self.arena.config.serving.drain_ms / 1000 + 2
         self.listeners.close()
         self._signal_gateways(signal.SIGTERM)
@@ -375,8 +379,10 @@ class Supervisor:
         """Return the program server that forks a role's process, if there is one."""
         if role not in self._transform_workers or not self._program_servers:
             return None
-        server = self._program_servers[self.arena.transforms.find_set(self._transform_workers[role])]
-        return None if server.has_declined else server
+        worker = self._transform_workers[role]
+        server = self._program_servers[self.arena.transforms.find_set(worker)]
+        imports_again = self.arena.transforms.was_ready[worker] and not self._forks_replacements
+        return None if server.has_declined or imports_again else server
 
     def _start_due_processes(self) -> None:
         if self._stopping:

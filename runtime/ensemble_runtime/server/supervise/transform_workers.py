@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from ensemble_runtime.config.serving import EXIT_SECONDS
+from ensemble_runtime.config.transforms.apps import get_graceful_seconds
 from ensemble_runtime.config.transforms.spec import find_functions_options
 from ensemble_runtime.errors import EnsembleError, StartupError
 from ensemble_runtime.models.engines.tuning_cache import TuningCache
@@ -66,7 +67,8 @@ def _stop_worker_set(arena: Arena, worker_set: int, processes: Sequence[ProcessR
         table.retired_since[worker_set] = time.monotonic_ns()
         for pid in ending:
             os.kill(pid, signal.SIGTERM)
-    has_time = time.monotonic_ns() - table.retired_since[worker_set] < EXIT_SECONDS * 1e9
+    seconds = (time.monotonic_ns() - table.retired_since[worker_set]) / 1e9
+    has_time = seconds < get_graceful_seconds(arena.config) + EXIT_SECONDS
     for record in processes:
         record.due = None
         is_spared = has_time and record.pid in ending
@@ -169,7 +171,8 @@ def find_hung_transform_workers(
     table = arena.transforms
     for server in servers:
         record = records[server.role]
-        if record.pid and not server.is_ready and _is_stuck(arena, record, table.has_loaded(server.worker_set)):
+        is_loading = record.pid and not server.is_ready and not server.has_declined
+        if is_loading and _is_stuck(arena, record, table.has_loaded(server.worker_set)):
             yield record.pid
 
     group_nanoseconds = _GROUP_SHARE * arena.versions.read().current.config.serving.timeout_ms * 1e6

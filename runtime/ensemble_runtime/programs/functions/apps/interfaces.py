@@ -1,6 +1,6 @@
-"""Calls a WSGI app as gunicorn's sync worker does, and an ASGI app as uvicorn does.
+"""Calls a WSGI app as gunicorn does, and an ASGI app as uvicorn does.
 
-A WSGI app runs in the main thread, without an event loop. a2wsgi's whole adapter would move it into another thread,
+A WSGI app runs in the caller's thread, without an event loop. a2wsgi's whole adapter would move it into another one,
 where an SQLite connection from its import fails, and would cost more than a small app does. So only the environ is
 a2wsgi's. An ASGI app starts in each process that calls it, because its lifespan does not survive a fork.
 """
@@ -10,11 +10,13 @@ from __future__ import annotations
 import asyncio
 import inspect
 import io
+import ipaddress
 import logging
 import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, cast
 from urllib.parse import unquote, unquote_to_bytes
 
@@ -30,6 +32,11 @@ StartResponse = Callable[..., Callable[[bytes], None]]
 _TRUSTED_PROXIES = "FORWARDED_ALLOW_IPS"
 """The variable in which gunicorn and uvicorn find the addresses whose X-Forwarded-Proto counts."""
 _LOOPBACK = "127.0.0.1,::1"
+_ROOT_PATH = "UVICORN_ROOT_PATH"
+"""The variable for uvicorn's --root-path."""
+_HTTPS_HEADERS = frozenset(
+    ((b"x-forwarded-proto", b"https"), (b"x-forwarded-protocol", b"ssl"), (b"x-forwarded-ssl", b"on"))
+)
 _APP_ARGUMENTS = (("environ", "start_response"), ("env", "start_response"), ("scope", "receive", "send"))
 
 
@@ -63,15 +70,29 @@ def _build_scope(request: HttpRequest, query: bytes, headers: Headers) -> Messag
     }
 
 
+@lru_cache(maxsize=1024)
+def _is_trusted_proxy(client: str, proxies: str) -> bool:
+    """`proxies` has addresses, networks or ``*``, separated by commas."""
+    for proxy in map(str.strip, proxies.split(",")):
+        if proxy in ("*", client):
+            return True
+        with suppress(ValueError):
+            if ipaddress.ip_address(client) in ipaddress.ip_network(proxy, strict=False):
+                return True
+    return False
+
+
 class WsgiApp:
-    """A WSGI app, which serves one request at a time."""
+    """A WSGI app, which serves one request at a time in each of its threads."""
 
     def __init__(self, app: Any) -> None:
         from a2wsgi.wsgi import build_environ  # every project imports this module
 
         self._build_basic_environ: Callable[..., Any] = build_environ
         self._app = app
-        self._proxies = {name.strip() for name in os.environ.get(_TRUSTED_PROXIES, _LOOPBACK).split(",")}
+        self._proxies = os.environ.get(_TRUSTED_PROXIES, _LOOPBACK)
+        self.threads = 1
+        """Those of its worker, which sets the number."""
 
     def start(self) -> None:
         """Do nothing, because WSGI has no lifespan."""
@@ -80,20 +101,23 @@ class WsgiApp:
         """Do nothing, because WSGI has no lifespan."""
 
     @contextmanager
-    def call(self, request: HttpRequest, start_response: StartResponse) -> Iterator[Iterable[bytes]]:
+    def call(self, environ: dict[str, Any], start_response: StartResponse) -> Iterator[Iterable[bytes]]:
         """Yield the chunks of the response's body, and close them afterwards."""
-        chunks = self._app(self._build_environ(request), start_response)
+        chunks = self._app(environ, start_response)
         try:
             yield chunks
         finally:
             if hasattr(chunks, "close"):
                 chunks.close()
 
-    def _build_environ(self, request: HttpRequest) -> dict[str, Any]:
+    def build_environ(self, request: HttpRequest) -> dict[str, Any]:
+        """Return the argument of `call`."""
         # In the environ, `X_User` would look like the `X-User` of a proxy.
         headers = [header for header in request.headers if b"_" not in header[0]]
         scope = _build_scope(request, b"", headers)
         environ: dict[str, Any] = self._build_basic_environ(scope, io.BytesIO(request.body))
+        if _is_trusted_proxy(request.client[0], self._proxies):
+            _apply_proxy_headers(request.headers, environ)
         # WSGI passes any bytes of a target on, whereas the adapter expects UTF-8 and ASCII.
         path = unquote_to_bytes(request.path).decode("latin-1")
         environ["PATH_INFO"] = path.removeprefix(environ["SCRIPT_NAME"])
@@ -101,10 +125,7 @@ class WsgiApp:
         target = request.path + b"?" + request.query if request.query else request.path
         environ["RAW_URI"] = target.decode("latin-1")
         environ["wsgi.input_terminated"] = True
-        environ["wsgi.multithread"] = False
-        is_forwarded_https = environ.get("HTTP_X_FORWARDED_PROTO") == "https"
-        if is_forwarded_https and not self._proxies.isdisjoint(("*", request.client[0])):
-            environ["wsgi.url_scheme"] = "https"
+        environ["wsgi.multithread"] = self.threads > 1
         return environ
 
     def fetch(self, request: HttpRequest) -> WholeResponse:
@@ -116,10 +137,18 @@ class WsgiApp:
             response.headers = encode_headers(headers)
             return response.body.extend
 
-        with self.call(request, start_response) as chunks:
+        with self.call(self.build_environ(request), start_response) as chunks:
             for chunk in chunks:
                 response.body += chunk
         return response
+
+
+def _apply_proxy_headers(headers: Headers, environ: dict[str, Any]) -> None:
+    for name, value in headers:
+        if name == b"script_name":
+            environ["SCRIPT_NAME"] = value.decode("latin-1")
+        elif (name, value) in _HTTPS_HEADERS:
+            environ["wsgi.url_scheme"] = "https"
 
 
 def encode_headers(headers: Iterable[tuple[str, str]]) -> Headers:
@@ -135,6 +164,7 @@ class AsgiApp:
 
         self._config = uvicorn.Config(lambda: app, factory=True, log_config=None, ws="none", lifespan="auto")
         self._config.load()
+        self._root_path = os.environ.get(_ROOT_PATH, "")
         self._lifespan: Any = None
         self._pid = 0
         """That of the process in which the app has started."""
@@ -164,12 +194,20 @@ class AsgiApp:
         try:
             run_awaitable(asyncio.wait_for(self._lifespan.shutdown(), seconds))
         except TimeoutError:
-            self._lifespan.logger.warning("the shutdown of the app was still running after %g s", seconds)
+            self._lifespan.logger.warning("the shutdown of the app was still running after %.0f s", seconds)
 
-    def call(self, request: HttpRequest, receive: Receive, send: Send) -> Awaitable[None]:
-        """Serve a request. The app must have started."""
+    def build_scope(self, request: HttpRequest) -> Message:
+        """Return the argument of `call`. The app must have started."""
         scope = _build_scope(request, request.query, request.headers)
         scope["state"] = self._lifespan.state.copy()
+        if self._root_path:  # a proxy has removed it from the path
+            scope["root_path"] = self._root_path
+            scope["path"] = self._root_path + scope["path"]
+            scope["raw_path"] = self._root_path.encode() + request.path
+        return scope
+
+    def call(self, scope: Message, receive: Receive, send: Send) -> Awaitable[None]:
+        """Serve a request."""
         return cast(Awaitable[None], self._config.loaded_app(scope, receive, send))
 
     def fetch(self, request: HttpRequest) -> WholeResponse:
@@ -197,7 +235,7 @@ class AsgiApp:
             if not message.get("more_body"):
                 is_complete.set()
 
-        await self.call(request, receive, send)
+        await self.call(self.build_scope(request), receive, send)
         return response
 
 

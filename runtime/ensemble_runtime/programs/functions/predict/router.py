@@ -6,6 +6,7 @@ import math
 import os
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -38,7 +39,7 @@ class ReplacedModelError(BaseException):
 @dataclass(eq=False)
 class _SharedCall:
     rows: Tensors
-    outputs: Tensors
+    outputs: Future[Tensors]
     unread: set[str]
     """The members whose outputs the code has not asked for yet."""
 
@@ -81,7 +82,7 @@ class Router:
         """A call of this many members leaves them unnamed."""
         self._record: RecordCalls | None = None
         self._lock = threading.RLock()
-        """The function may call its models from several threads, but the members take one call at a time."""
+        """The function may call its models from several threads, but most members take one call at a time."""
         self._computing_thread: int | None = None
 
     def install(self) -> ExitStack:
@@ -196,12 +197,8 @@ class Router:
         get_argument = partial(_get_first_argument, args, kwargs)
         if member not in record.replaced and not record.members.is_in_domain(member, rows, get_argument):
             return CallOutcome.DOMAIN
-        with self._lock:
-            self._computing_thread = threading.get_ident()
-            try:
-                outputs = self._take_outputs(record, route, rows) if self._record is record else {}
-            finally:
-                self._computing_thread = None
+        take_outputs = self._take_outputs if record.members.overlaps_calls else self._take_outputs_in_turn
+        outputs = take_outputs(record, route, rows)
         if format_member_output(route.member.output.tensors[0], member) not in outputs:
             return CallOutcome.FAILED
         try:
@@ -209,25 +206,48 @@ class Router:
         except TypeError:  # a serialized output may have a class that the sample lacks
             return CallOutcome.FAILED
 
+    def _take_outputs_in_turn(self, record: RecordCalls, route: Route, rows: Tensors) -> Tensors:
+        with self._lock:
+            self._computing_thread = threading.get_ident()
+            try:
+                return self._take_outputs(record, route, rows) if self._record is record else {}
+            finally:
+                self._computing_thread = None
+
     def _take_outputs(self, record: RecordCalls, route: Route, rows: Tensors) -> Tensors:
         """Cells run side by side, so all that usually get these arguments start now, and their outputs are kept."""
         member = route.member.member
         if not record.members.runs_side_by_side:
             return record.members.predict(MemberCall(rows, (member,)))
 
-        for shared in record.shared:
-            if member in shared.unread and are_equal_rows(shared.rows, rows):
-                break
-        else:
+        with self._lock:
+            shared, is_new = _join_shared_call(record, route, rows)
+        if is_new:
             names = None if len(route.siblings) == self._member_count else route.siblings
-            shared = _SharedCall(rows, record.members.predict(MemberCall(rows, names)), set(route.siblings))
-            record.shared.append(shared)
-            del record.shared[:-_MAX_SHARED_CALLS]
+            try:
+                shared.outputs.set_result(record.members.predict(MemberCall(rows, names)))
+            except BaseException as error:  # another thread may wait for a sibling's output
+                shared.outputs.set_exception(error)
+        return shared.outputs.result()
 
-        shared.unread.remove(member)
-        if not shared.unread:
-            record.shared.remove(shared)
-        return shared.outputs
+
+def _join_shared_call(record: RecordCalls, route: Route, rows: Tensors) -> tuple[_SharedCall, bool]:
+    """Return the call that has a member's output for some rows, and whether the caller must make it."""
+    member = route.member.member
+    is_new = False
+    for shared in record.shared:
+        if member in shared.unread and are_equal_rows(shared.rows, rows):
+            break
+    else:
+        is_new = True
+        shared = _SharedCall(rows, Future(), set(route.siblings))
+        record.shared.append(shared)
+        del record.shared[:-_MAX_SHARED_CALLS]
+
+    shared.unread.remove(member)
+    if not shared.unread:
+        record.shared.remove(shared)
+    return shared, is_new
 
 
 def _switch_off_if_stateful(members: Members, member: str, state: ModelState, obstacle: CallOutcome | None) -> bool:

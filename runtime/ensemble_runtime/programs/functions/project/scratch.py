@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
+from typing import NoReturn
 
 from ensemble_runtime.programs.functions.project.kept_files import Places, sweep
 
@@ -29,6 +30,7 @@ _PLACES = "places.json"
 
 _removers: list[subprocess.Popen[bytes]] = []
 """They outlive this process, so nothing waits for them."""
+_leases: list[int] = []
 
 
 def share_folder(key: str, fill: Callable[[Path], None]) -> Path:
@@ -58,6 +60,13 @@ def request_sweep(places: Places) -> None:
     Path(places.root).with_name(_PLACES).write_text(json.dumps(asdict(places)), "utf-8")
 
 
+def hold_folders() -> NoReturn:
+    """Replace this process, and all its threads, with a small one that only keeps its folders until it is killed."""
+    for lease in _leases:
+        os.set_inheritable(lease, True)
+    os.execv(sys.executable, [sys.executable, "-I", "-S", "-c", "import signal\nwhile True: signal.pause()"])  # noqa: S606
+
+
 def is_in_scratch(path: object) -> bool:
     """Return whether a path is within such a folder."""
     return f"/{_PREFIX}" in str(path)
@@ -81,6 +90,7 @@ def _try_lease(folder: Path) -> bool:
         return False
     fcntl.flock(lease, fcntl.LOCK_SH)
     if _is_current(lease, folder):
+        _leases.append(lease)
         return True
     os.close(lease)
     return False

@@ -51,7 +51,7 @@ from ensemble_runtime.server.shm.transform_channel import (
 
 _STALL_SECONDS = 0.1
 """The tasks behind one that runs this long go to other workers."""
-_HANG_GRACE_SECONDS = 0.25
+HANG_GRACE_SECONDS = 0.25
 _MIN_PAUSE_SECONDS = 2 * TIMER_RESOLUTION_SECONDS
 _MAX_PAUSE_SECONDS = 0.02
 _MIN_PAUSED_TASKS = 4
@@ -138,12 +138,16 @@ class RecordScheduler(TaskScheduler):
             limit = table.held_tasks[worker.worker]
             if table.shares_calls[worker.worker]:
                 jobs = [] if worker.tasks else self._choose_sharing_jobs(worker, limit)
-            elif 2 * len(worker.tasks) > limit or worker.has_revoked_tasks:
+            elif self._is_full(worker, limit) or worker.has_revoked_tasks:
                 continue
             else:
                 jobs = self._list_startable_jobs(worker, min(share, limit - len(worker.tasks)))
             if jobs:
                 self._start_jobs(jobs, worker)
+
+    def _is_full(self, worker: WorkerConnection, limit: int) -> bool:
+        """A worker gets further tasks once half have ended, so that one message has many."""
+        return 2 * len(worker.tasks) > limit
 
     def _list_startable_jobs(self, worker: WorkerConnection, count: int) -> list[Job]:
         jobs = []
@@ -371,10 +375,12 @@ class RecordScheduler(TaskScheduler):
         return f"the function had finished {job.finished_items} of {job.lease.rows} records"
 
     def _watch_workers(self, now: float) -> bool:
-        for worker in self._workers:
-            if worker.tasks:
-                self._watch_worker(worker, now)
-        return any(worker.tasks for worker in self._workers)
+        busy = [worker for worker in self._workers if worker.is_busy]
+        for worker in busy:
+            self._watch_worker(worker, now)
+            if self._is_hung(worker, now):
+                self._table.hung_pids[worker.worker] = worker.pid
+        return bool(busy)
 
     def _watch_worker(self, worker: WorkerConnection, now: float) -> None:
         table = self._table
@@ -394,9 +400,12 @@ class RecordScheduler(TaskScheduler):
         if seconds > _STALL_SECONDS and newest.number > started and not table.shares_calls[worker.worker]:
             table.revoked_task[worker.worker] = newest.number
             worker.has_revoked_tasks = True
-        silent_seconds = min(seconds, now - worker.replied_at)
-        if silent_seconds > newest.job.pipeline.config.serving.timeout_ms / 1000 + _HANG_GRACE_SECONDS:
-            table.hung_pids[worker.worker] = worker.pid
+
+    def _is_hung(self, worker: WorkerConnection, now: float) -> bool:
+        if not worker.tasks:
+            return False
+        serving = next(reversed(worker.tasks.values())).job.pipeline.config.serving
+        return now - worker.running_since > serving.timeout_ms / 1000 + HANG_GRACE_SECONDS
 
     def _detach_task(self, task: Task) -> None:
         worker = task.worker

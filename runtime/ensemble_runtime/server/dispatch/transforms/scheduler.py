@@ -172,13 +172,16 @@ class TaskScheduler(ABC):
 
     def _watch(self) -> None:
         now = self._loop.time()
-        for job in [job for job in self.jobs.values() if job.is_due(now)]:
+        for job in [job for job in self.jobs.values() if self._is_due(job, now)]:
             if job.lease in self.jobs:  # the response to an earlier one may have cancelled it
                 self._expire(job, now)
         has_watched_workers = self._watch_workers(now)
         self._is_watching = bool(self.jobs) or has_watched_workers
         if self._is_watching:
             self._loop.call_later(_WATCH_SECONDS, self._watch)
+
+    def _is_due(self, job: Job, now: float) -> bool:
+        return job.is_due(now)
 
     def _expire(self, job: Job, now: float) -> None:
         is_predicting = any(task.is_predicting for task in self._list_awaited_tasks(job))

@@ -179,6 +179,8 @@ class Task:
     """With `postprocess`: the members' disagreement on each predicted chunk, if the request asks for it."""
     drop_timer: asyncio.TimerHandle | None = None
     """Runs from its abandonment until its worker confirms that."""
+    deadline: float = math.inf
+    """With a web app: the time by which the next piece of the response must arrive, once the task runs."""
 
     def send(self, command: Command) -> None:
         """Send a command to the worker that holds it."""
@@ -271,6 +273,11 @@ class WorkerConnection(asyncio.Protocol):
         self._reply_bytes = 0
         """The mean size of the latest replies, or 0 if none has arrived since the last pause."""
         self._is_paused = False
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether it has tasks, or is known to be blocked without any."""
+        return bool(self.tasks) or self.has_revoked_tasks
 
     @property
     def is_preprocessing(self) -> bool:

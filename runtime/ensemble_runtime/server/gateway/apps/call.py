@@ -19,6 +19,7 @@ from ensemble_runtime.programs.transforms.http_requests import Headers, HttpRequ
 from ensemble_runtime.programs.transforms.worker_interface import WHOLE_RESULT
 from ensemble_runtime.server.dispatch.port import InferenceOutcome, Lease, RequestOptions
 from ensemble_runtime.server.dispatch.transforms.leases import ItemLease, TaskResult
+from ensemble_runtime.server.gateway.apps.access_log import report_request
 from ensemble_runtime.server.gateway.auth import ApiClient
 from ensemble_runtime.server.gateway.body import INLINE_BYTES
 from ensemble_runtime.server.gateway.errors import (
@@ -96,6 +97,7 @@ class AppCall:
         self._submitted = 0
         self._status = 0
         """That of the app's response, once it has begun."""
+        self._route = ""
         self._has_response = False
         self._result = b""
         """The body of that response, if the prediction log or an analysis wants it."""
@@ -231,11 +233,12 @@ class AppCall:
 
     def _handle_piece(self, piece: Responded, resume: Callable[[], None]) -> None:
         assert self._lease is not None
-        if piece.status == 404 and self._is_health_check():
+        if self._is_health_check() and _lacks_route(piece):
             self._cancel_lease()
             self._reject(RequestError(404, "the app has no such route"))
             return
         self._status = piece.status
+        self._route = self._route or piece.route
         self._has_response = piece.is_last
         if self._lease.keeps_records and piece.status < 300 and self._is_prediction():
             self._keep_result(self._lease, piece)
@@ -261,6 +264,7 @@ class AppCall:
             error = RequestError(self._status, f"the app has responded with {self._status}", reason)
             self._service.record_failure(error, self._started)
         self._end(self._status)
+        self._report(self._status)
         self._connection.finish_call()
 
     def _is_health_check(self) -> bool:
@@ -285,6 +289,7 @@ class AppCall:
         self._end(error.status)
         if self._is_health_check():
             return
+        self._report(error.status)
         if self._has_turn:
             self._service.record_failure(error, self._started)
         else:
@@ -295,6 +300,13 @@ class AppCall:
         if not self.is_done:
             self._service.counters.record_failure(FailureReason.CANCELED, self._started)
             self._end(_CLIENT_CLOSED_STATUS)
+            self._report(self._status or _CLIENT_CLOSED_STATUS)
+
+    def _report(self, status: int) -> None:
+        assert self._service.routes is not None
+        nanoseconds = perf_counter_ns() - self._started
+        logs_all = self._service.config.serving.access_log is not False
+        report_request(self._service.routes, self.request, self._route, status, nanoseconds, logs_all=logs_all)
 
     def _end(self, status: int) -> None:
         self.is_done = True
@@ -316,6 +328,11 @@ class AppCall:
         if lease is not None:
             lease.on_piece = _ignore_piece  # a cycle would keep the body until the next garbage collection
             self._service.pipeline.release(cast(Lease, lease))
+
+
+def _lacks_route(piece: Responded) -> bool:
+    """A check of the host, a login or a redirect to HTTPS may reject a request before the app looks for its route."""
+    return piece.status == 404 or (300 <= piece.status < 500 and not piece.route)
 
 
 def _ignore_piece(piece: Responded, resume: Callable[[], None]) -> None:

@@ -178,6 +178,8 @@ class AppConnection(asyncio.Protocol):
         version = parser.get_http_version()
         if version not in ("1.1", "1.0"):
             raise unsupported_version()
+        if [name for name, _ in self._headers].count(b"host") > 1:  # a proxy may have used the other one
+            raise bad_request("the request has several Host headers")
         url = httptools.parse_url(self._target)
         method = parser.get_method().decode()
         target = (url.path or b"/", url.query or b"")

@@ -353,7 +353,7 @@ class Endpoints:
         """Return the Prometheus metrics."""
         clients = self._service.clients
         named = clients.by_name.values() if clients is not None else ()
-        body = render_metrics(self._service.pipeline, self._service.counters, named)
+        body = render_metrics(self._service.pipeline, self._service.counters, named, self._service.routes)
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE})
 
     async def metrics_moved(self, request: web.Request) -> web.Response:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 
 from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.config.transforms.apps import choose_app_timeout
 from ensemble_runtime.config.transforms.spec import find_functions_options, runs_records
 from ensemble_runtime.data.tables.file_values import NAME_SUFFIX, TYPE_SUFFIX
 from ensemble_runtime.programs.transforms.base import Tensors
@@ -56,6 +57,8 @@ class ItemService(InferenceService):
         """See `InferenceService.use_pipeline`."""
         super().use_pipeline(pipeline, revision)
         self.functions = functions = find_functions_options(self.config)
+        if functions is not None and functions.app is not None:  # an upload holds no worker
+            self.receive_seconds = choose_app_timeout(self.config.serving, functions.app, is_sync=False)
         parser_class = RecordParser if runs_records(self.config) else ItemParser
         parser = parser_class(self.config, pipeline.max_rows)
         self.parser = parser

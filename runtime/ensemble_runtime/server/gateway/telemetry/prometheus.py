@@ -26,6 +26,7 @@ from ensemble_runtime.server.dispatch.port import (
 )
 from ensemble_runtime.server.gateway.auth import ApiClient
 from ensemble_runtime.server.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS, RequestCounters
+from ensemble_runtime.server.shm.route_table import RouteCounters, Series
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -65,11 +66,16 @@ class EnsembleCollector(Collector):
     """Reads the counters and the pipeline's health at each scrape."""
 
     def __init__(
-        self, pipeline: Pipeline[Lease], counters: RequestCounters, clients: Collection[ApiClient] = ()
+        self,
+        pipeline: Pipeline[Lease],
+        counters: RequestCounters,
+        clients: Collection[ApiClient] = (),
+        routes: RouteCounters | None = None,
     ) -> None:
         self._pipeline = pipeline
         self._counters = counters
         self._clients = clients
+        self._routes = routes
         self._model = {"model": pipeline.config.name, "version": pipeline.config.version}
         self._model_counter = partial(_build_family, CounterMetricFamily, self._model)
         self._model_gauge = partial(_build_family, GaugeMetricFamily, self._model)
@@ -91,6 +97,8 @@ class EnsembleCollector(Collector):
         yield from _collect_processes(health)
         if self._clients:
             yield from _collect_clients(self._clients)
+        if self._routes is not None:
+            yield from self._collect_routes(self._routes)
         if self._pipeline.config.serving.prediction_log is not None:
             yield from self._prediction_log()
         if self._pipeline.config.explanation is not None:
@@ -126,6 +134,12 @@ class EnsembleCollector(Collector):
         yield histogram
         for name in ("pending_requests", "pending_request_count"):  # the second name is Triton's
             yield self._model_gauge(f"ensemble_inference_{name}", "Requests in flight.", health.in_flight)
+
+    def _collect_routes(self, routes: RouteCounters) -> Iterator[Metric]:
+        requests, seconds = routes.read_totals()
+        yield self._model_counter("ensemble_app_requests", "Requests to a web app.", requests, *Series._fields)
+        text = "Total time of those requests, from headers to response."
+        yield self._model_counter("ensemble_app_request_duration_seconds", text, seconds, *Series._fields)
 
     def _members(self, health: Health) -> Iterator[Metric]:
         text = "Requests that a member was missing from."
@@ -247,10 +261,15 @@ def _collect_clients(clients: Collection[ApiClient]) -> Iterator[Metric]:
     yield _gauge("ensemble_client_pending_requests", "Requests in flight.", pending, "client")
 
 
-def render_metrics(pipeline: Pipeline[Lease], counters: RequestCounters, clients: Collection[ApiClient] = ()) -> bytes:
+def render_metrics(
+    pipeline: Pipeline[Lease],
+    counters: RequestCounters,
+    clients: Collection[ApiClient] = (),
+    routes: RouteCounters | None = None,
+) -> bytes:
     """Render the metrics in the Prometheus text format."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(EnsembleCollector(pipeline, counters, clients))
+    registry.register(EnsembleCollector(pipeline, counters, clients, routes))
     return generate_latest(registry)
 
 

@@ -16,6 +16,7 @@ from dataclasses import replace
 from itertools import chain as flatten
 
 from ensemble_runtime.config.transforms.spec import (
+    find_app_options,
     find_functions_options,
     has_side_effects,
     keeps_outputs,
@@ -35,7 +36,7 @@ from ensemble_runtime.server.shm.transform_link import DISCONNECTED_EXIT_CODE, P
 from ensemble_runtime.server.shm.transform_table import TransformTable
 from ensemble_runtime.server.shm.versions import LiveVersion
 from ensemble_runtime.server.workers.transform.apps.asgi import AsgiRunner
-from ensemble_runtime.server.workers.transform.apps.wsgi import WsgiRunner
+from ensemble_runtime.server.workers.transform.apps.wsgi import ThreadedWsgiRunner, WsgiRunner
 from ensemble_runtime.server.workers.transform.batches import BatchRunner
 from ensemble_runtime.server.workers.transform.check_process import CheckProcess
 from ensemble_runtime.server.workers.transform.gpu import warn_about_cpu
@@ -95,7 +96,8 @@ def _load_checked_program(version: LiveVersion, arena: Arena, worker: int) -> Lo
         return replace(program, is_verified=_check_program(program))
 
     check = CheckProcess(lambda: _check_program(load()))
-    if version.config.has_gpu_workers:  # the plan has no GPU memory for a further copy
+    # The plan has no GPU memory for a further copy, and the scheduler of a web app must not run twice.
+    if version.config.has_gpu_workers or find_app_options(version.config) is not None:
         is_verified = check.wait()
         return replace(load(), is_verified=is_verified)
     program = load()
@@ -202,9 +204,9 @@ def _serve_program(program: LoadedProgram, arena: Arena, doorbells: Doorbells, w
     with contextlib.suppress(ConnectionError):
         serve()
     # After a gateway's crash, an exit handler could delete what the next workers need.
-    is_regular_stop = table.is_stopping[0] or table.retired_since[worker_set]
+    is_regular_stop = table.find_stop_time(worker_set) is not None
     if program.lifetime is not None and is_regular_stop:
-        program.lifetime.end(PENDING_WORK_SECONDS)
+        program.lifetime.end(PENDING_WORK_SECONDS, session.read_graceful_deadline())
     return DISCONNECTED_EXIT_CODE
 
 
@@ -275,7 +277,10 @@ def _create_record_runner(
         return RecordRunner(transform, program, table, session, flush_files, flatten.from_iterable(session.receive()))
     assert isinstance(transform, PredictFunction)
     if isinstance(app, WsgiApp):
-        return WsgiRunner(app, transform, program, table, session, flush_files)
+        assert transform.options.app is not None
+        app.threads = transform.options.app.threads or 1
+        runner_class = ThreadedWsgiRunner if app.threads > 1 else WsgiRunner
+        return runner_class(app, transform, program, table, session, flush_files)
     return AsgiRunner(app, transform, program, table, session, flush_files)
 
 

@@ -16,6 +16,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.capacity.sizes import row_stride
 from ensemble_runtime.config.outputs import compared_output
+from ensemble_runtime.config.transforms.apps import get_graceful_seconds
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.combine.disagreement import SIGNALS, output_disagreement
@@ -88,6 +89,11 @@ class WorkerSession:
         with suppress(OSError):  # it has
             self._connection.shutdown(socket.SHUT_RD)
 
+    def read_graceful_deadline(self) -> float:
+        """Return the `time.monotonic` until which a web app may work in the background, or 0 without a regular stop."""
+        stopped = self._table.find_stop_time(self._table.find_set(self.worker))
+        return 0.0 if stopped is None else stopped + get_graceful_seconds(self._arena.config)
+
     def hold(self, *replies: Reply) -> None:
         """Keep replies for the next frame."""
         with self._send_lock:
@@ -112,7 +118,8 @@ class WorkerSession:
     def send_piece(self, piece: Responded) -> None:
         """Like `send`, without reading the CPU time, which takes a system call."""
         with self._send_lock:
-            self._write_frame([piece])
+            self._write_frame([*self._held, piece])
+            self._held.clear()
 
     def _write_frame(self, replies: Sequence[Reply]) -> None:
         for piece in encode_frame(replies):

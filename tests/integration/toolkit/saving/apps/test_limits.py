@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -12,11 +11,10 @@ import psutil
 import pyarrow.dataset
 import pytest
 import requests
-import yaml
 
 from support.saving import sum_metric
 from support.testbed.processes import wait_for
-from support.web_apps import BODIES, serve_saved_app
+from support.web_apps import BODIES, copy_with_settings, serve_saved_app
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -24,20 +22,12 @@ KEY = {"Authorization": "Bearer 0123456789"}
 TIMEOUT_SECONDS = 5
 
 
-def copy_with_settings(service, root, **settings):
-    folder = shutil.copytree(service.folder, root / "saved")
-    manifest = yaml.safe_load((folder / "ensemble.yaml").read_text())
-    manifest["spec"] |= settings
-    (folder / "ensemble.yaml").write_text(yaml.safe_dump(manifest))
-    return folder
-
-
 @pytest.fixture(scope="module")
 def server(service, tmp_path_factory):
     root = tmp_path_factory.mktemp("limits")
     (root / "keys").write_text("ann=0123456789\n")
     serving = {"apiKeys": {"file": str(root / "keys")}, "maxBodyMib": 1, "timeoutMs": 1000 * TIMEOUT_SECONDS}
-    with serve_saved_app(copy_with_settings(service, root, serving=serving)) as server:
+    with serve_saved_app(copy_with_settings(service.folder, root, serving=serving), "--verbose") as server:
         yield server
 
 
@@ -75,9 +65,10 @@ def test_large_body_is_rejected(server, is_chunked):
         (b"GET /health HTTP/1.1\r\nX: " + b"x" * 2**20, b"431"),
         (b"no request\r\n\r\n", b"400"),
         (b"POST /echo/a HTTP/1.1\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n", b"400"),
+        (b"GET /health HTTP/1.1\r\nAuthorization: Bearer 0123456789\r\nHost: a\r\nHost: b\r\n\r\n", b"400"),
         (b"POST /echo/a HTTP/1.1\r\nAuthorization: Bearer 0123456789\r\nContent-Length: 9\r\n\r\nslow", b"408"),
     ],
-    ids=["endless header", "no HTTP", "two lengths", "slow body"],
+    ids=["endless header", "no HTTP", "two lengths", "two hosts", "slow body"],
 )
 def test_malformed_request_gets_one_error(server, sent, status):
     with server.connect() as connection:
@@ -92,6 +83,63 @@ def test_slow_response_times_out_but_a_stream_lasts_while_it_moves(server):
     response = server.get("/sleep?seconds=3600", headers=KEY)
     assert (response.status_code, response.json()) == (504, {"error": "timed out; the app has not responded"})
     wait_for_prediction(server)
+
+
+@pytest.mark.parametrize("service", ["flask"], indirect=True)
+def test_time_in_the_queue_does_not_count(server):
+    with ThreadPoolExecutor(3) as clients:
+        responses = clients.map(lambda _: server.get(f"/sleep?seconds={0.4 * TIMEOUT_SECONDS}", headers=KEY), range(3))
+    assert [response.text for response in responses] == ["slept"] * 3
+
+
+@pytest.mark.parametrize("service", ["flask"], indirect=True)
+def test_endless_stream_does_not_hold_the_only_worker(server):
+    restarts = sum_metric(server.metrics_url, "ensemble_transform_restarts_total")
+    endless = "/stream?count=1000000000&pause=0.1"
+    assert requests.head(server.url + endless, headers=KEY, timeout=120).ok
+    assert server.post("/predict", json=BODIES[0], headers=KEY).ok
+
+    with server.get(endless, headers=KEY, stream=True) as stream:
+        assert server.post("/predict", json=BODIES[0], headers=KEY).ok
+        with pytest.raises((requests.exceptions.ChunkedEncodingError, requests.ConnectionError)):
+            stream.content  # noqa: B018
+    assert sum_metric(server.metrics_url, "ensemble_transform_restarts_total") == restarts
+
+
+def test_worker_that_hangs_after_its_response_is_replaced(server, tmp_path):
+    pid = server.get(f"/after?seconds=3600&blocks=true&mark={tmp_path}/mark", headers=KEY).json()
+    assert server.post("/predict", json=BODIES[0], headers=KEY).ok
+    assert not psutil.pid_exists(pid)
+
+
+@pytest.mark.parametrize("service", ["fastapi"], indirect=True)
+def test_quiet_stream_opens_and_a_body_beyond_its_length_is_an_error(server):
+    with server.get("/quiet", headers=KEY, stream=True) as response:
+        assert response.status_code == 200
+    assert server.get("/too-long", headers=KEY).status_code == 500
+
+
+@pytest.mark.parametrize("service", ["flask"], indirect=True)
+def test_probe_passes_although_the_app_rejects_its_host(server):
+    headers = KEY | {"Host": "stranger"}
+    assert server.get("/health", headers=headers).status_code == 400
+    assert server.get("/v2/health/ready", headers=headers).json() == {"live": True, "ready": True}
+
+
+def test_log_and_metrics_name_the_route_that_fails(service, server):
+    route = {"flask": "/status/<int:code>", "fastapi": "/status/{code}"}[service.framework]
+    for path in ("/status/503?token=private", "/status/503", "/status/201", "/invented"):
+        server.get(path, headers=KEY)
+
+    def count(**labels):
+        return sum_metric(server.metrics_url, "ensemble_app_requests_total", method="GET", **labels)
+
+    wait_for(lambda: "GET /invented 404" in server.log.read_text(), "the last line of the access log")
+    assert (count(route=route, status="503"), count(route=route, status="201")) == (2, 1)
+    assert (count(route="(other)", status="404"), count(route="/invented")) == (1, 0)
+    lines = [json.loads(line) for line in server.log.read_text().splitlines() if "GET /status/" in line]
+    assert [(line["level"], line["route"]) for line in lines] == [("WARNING", route)] * 2 + [("INFO", route)]
+    assert "token=private" not in server.log.read_text()
 
 
 def test_app_stops_streaming_for_a_client_that_has_gone(server, tmp_path):
@@ -119,7 +167,7 @@ def test_error_and_crash_fail_only_their_request(server):
 
 def test_predictions_are_logged_and_other_requests_are_not(service, tmp_path):
     log = {"uri": f"file://{tmp_path}/log", "sampleRatio": 1, "includeInputs": True}
-    with serve_saved_app(copy_with_settings(service, tmp_path, serving={"predictionLog": log})) as server:
+    with serve_saved_app(copy_with_settings(service.folder, tmp_path, serving={"predictionLog": log})) as server:
         results = [server.post("/predict", json=body).json() for body in BODIES[:3]]
         assert not server.post("/predict", json={}).ok
         assert server.post("/echo/a", json=BODIES[0]).ok
@@ -129,7 +177,7 @@ def test_predictions_are_logged_and_other_requests_are_not(service, tmp_path):
 
 
 def test_cells_serve_the_calls_of_concurrent_requests(service, tmp_path):
-    folder = copy_with_settings(service, tmp_path, devices={"cpuCoresPerDevice": 2})
+    folder = copy_with_settings(service.folder, tmp_path, devices={"cpuCoresPerDevice": 2})
     paths = ["/predict", "/predict-in-loop"] if service.framework == "fastapi" else ["/predict"]
     expected = service.project.evaluate(
         f"""
@@ -150,7 +198,7 @@ def test_cells_serve_the_calls_of_concurrent_requests(service, tmp_path):
 def test_asgi_worker_has_a_lifespan_and_many_requests_and_is_replaced_if_its_loop_hangs(service, tmp_path):
     events = tmp_path / "events"
     serving = {"transformWorkers": 1, "timeoutMs": 1000 * TIMEOUT_SECONDS}
-    folder = copy_with_settings(service, tmp_path, serving=serving)
+    folder = copy_with_settings(service.folder, tmp_path, serving=serving)
 
     def list_pids(event):
         return [int(line.split()[1]) for line in events.read_text().splitlines() if line.startswith(event)]

@@ -12,15 +12,17 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from queue import SimpleQueue
 
+from ensemble_runtime.config.transforms.apps import choose_app_timeout
 from ensemble_runtime.programs.functions.apps.interfaces import AsgiApp, Message
+from ensemble_runtime.programs.functions.apps.routes import find_asgi_route
 from ensemble_runtime.programs.functions.predict.router import ReplacedModelError
 from ensemble_runtime.programs.functions.predict.transform import PredictFunction
 from ensemble_runtime.programs.functions.process.event_loop import run_awaitable
 from ensemble_runtime.programs.transforms.http_requests import HttpRequest
-from ensemble_runtime.server.shm.transform_channel import Command, Continue, Drop, RecordTask, Run
+from ensemble_runtime.server.shm.transform_channel import Command, Continue, Drop, Dropped, RecordTask, Responded, Run
 from ensemble_runtime.server.shm.transform_table import TransformTable
+from ensemble_runtime.server.workers.transform.apps.cell_calls import CallCommand, CallCommands
 from ensemble_runtime.server.workers.transform.apps.responses import format_status
 from ensemble_runtime.server.workers.transform.apps.runner import AppRunner, Exchange
 from ensemble_runtime.server.workers.transform.program import LoadedProgram
@@ -30,16 +32,20 @@ _HELD_TASKS = 2**13
 """A handler may only be waiting for another service, so `serving.queueRequests` is the limit that counts."""
 _LOAD_SECONDS = 0.1
 _BUSY_SHARE = 0.5
+_HEAD_DELAY_SECONDS = 0.01
+"""The headers wait this long for the body, to share its message. A quiet event stream opens after that."""
 
 
 class _AsgiExchange(Exchange):
     """Provides `receive` and `send` for one request."""
 
-    def __init__(self, number: int, request: HttpRequest, session: WorkerSession) -> None:
+    def __init__(self, number: int, request: HttpRequest, scope: Message, session: WorkerSession) -> None:
         super().__init__(number, request)
+        self.scope = scope
         self._session = session
         self._has_read_body = False
-        self.may_continue: asyncio.Future[None] | None = None
+        self._may_continue: asyncio.Future[None] | None = None
+        self._head_timer: asyncio.TimerHandle | None = None
         self._ended: asyncio.Event | None = None
         """Few apps wait for it."""
 
@@ -54,23 +60,44 @@ class _AsgiExchange(Exchange):
 
     async def send(self, message: Message) -> None:
         if message["type"] == "http.response.start":
-            if self.framer.has_begun:
-                raise RuntimeError("the app has started its response twice")
-            self.framer.start(format_status(message["status"]), message.get("headers", ()))
+            self._start_response(message)
             return
-        for piece in self.split(message.get("body", b""), has_more=message.get("more_body", False)):
-            if piece.is_last:
-                self._session.send_piece(piece)
-                self.wake()
-            else:
-                self.may_continue = asyncio.get_running_loop().create_future()
-                self._session.send_piece(piece)
-                await self.may_continue
+        if self._head_timer is not None:
+            self._head_timer.cancel()
+        body = message.get("body", b"")
+        if self.framer.is_exceeded_by(body):
+            raise RuntimeError("the body of the app's response is longer than its Content-Length")
+        if self._may_continue is not None:  # the headers have gone ahead
+            await self._may_continue
+        for piece in self.split(body, has_more=message.get("more_body", False)):
+            self._send_piece(piece)
+            if self._may_continue is not None:
+                await self._may_continue
+
+    def _start_response(self, message: Message) -> None:
+        if self._head_timer is not None:
+            raise RuntimeError("the app has started its response twice")
+        self.framer.start(format_status(message["status"]), message.get("headers", ()))
+        self.framer.route = find_asgi_route(self.scope, self.request.path)
+        self._head_timer = asyncio.get_running_loop().call_later(_HEAD_DELAY_SECONDS, self._send_head)
+
+    def _send_head(self) -> None:
+        if self.framer.is_completed_by(b""):  # the guard of the request must end in its own task
+            return
+        for piece in self.split(b"", has_more=True):
+            self._send_piece(piece)
+
+    def _send_piece(self, piece: Responded) -> None:
+        self._may_continue = None if piece.is_last else asyncio.get_running_loop().create_future()
+        self._session.send_piece(piece)
+        if piece.is_last:
+            self.wake()
 
     def wake(self) -> None:
         """Resume the app where it waits for the client, if the state allows that."""
-        if self.may_continue is not None and not self.may_continue.done():
-            self.may_continue.set_result(None)
+        may_continue, self._may_continue = self._may_continue, None
+        if may_continue is not None and not may_continue.done():
+            may_continue.set_result(None)
         if self._ended is not None and not self.is_open:
             self._ended.set()
 
@@ -91,10 +118,11 @@ class AsgiRunner(AppRunner):
         flush_files: Callable[[], None],
     ) -> None:
         self._app = app
-        self._call_commands: SimpleQueue[Command | None] = SimpleQueue()
-        super().__init__(transform, program, table, session, flush_files, iter(self._call_commands.get, None))
+        self._call_commands = CallCommands()
+        super().__init__(transform, program, table, session, flush_files, self._call_commands)
         self._has_cells = not program.version.config.in_place
-        self._timeout_seconds = program.version.config.serving.timeout_ms / 1000
+        assert transform.options.app is not None
+        self._timeout_seconds = choose_app_timeout(program.version.config.serving, transform.options.app, is_sync=False)
         self._incoming = session.receive()
         self._running: dict[int, tuple[_AsgiExchange, asyncio.Task[None]]] = {}
         self._record_thread = ThreadPoolExecutor(1, "records")
@@ -141,6 +169,13 @@ class AsgiRunner(AppRunner):
             for exchange, _ in self._running.values():
                 exchange.is_dropped = True
                 exchange.wake()
+            await self._finish_handlers()
+
+    async def _finish_handlers(self) -> None:
+        """Wait for background tasks at a regular stop, as uvicorn does. They are a part of their request's handler."""
+        seconds = self._session.read_graceful_deadline() - time.monotonic()
+        if self._running and seconds > 0:
+            await asyncio.wait([task for _, task in self._running.values()], timeout=seconds)
 
     def _stop(self, error: BaseException | None = None) -> None:
         """End `serve`, which raises the error."""
@@ -161,14 +196,14 @@ class AsgiRunner(AppRunner):
         try:
             for commands in self._incoming:
                 for command in commands:
-                    if isinstance(command, Run | Continue | Drop):
-                        self._loop.call_soon_threadsafe(self._handle_commands, [command])
+                    if isinstance(command, CallCommand):
+                        self._call_commands.deliver(command)
                     else:
-                        self._call_commands.put(command)
+                        self._loop.call_soon_threadsafe(self._handle_commands, [command])
         except ConnectionError:
             pass
         finally:
-            self._call_commands.put(None)
+            self._call_commands.close()
             self._loop.call_soon_threadsafe(self._stop)
 
     def _handle_commands(self, commands: Iterable[Command]) -> None:
@@ -182,7 +217,8 @@ class AsgiRunner(AppRunner):
     def _start(self, task: RecordTask) -> None:
         number, _, source, _ = task
         if isinstance(source, tuple):
-            exchange = _AsgiExchange(number, HttpRequest(*source), self._session)
+            request = HttpRequest(*source)
+            exchange = _AsgiExchange(number, request, self._app.build_scope(request), self._session)
             self._running[number] = exchange, self._loop.create_task(self._serve_request(exchange))
         else:  # after the requests before it, because tasks are published in their order
             self._loop.call_soon(self._start_records, task)
@@ -190,7 +226,8 @@ class AsgiRunner(AppRunner):
     def _resume(self, command: Continue | Drop) -> None:
         exchange, task = self._running[command.task]
         if isinstance(command, Drop) and exchange.is_open:
-            self._drop(exchange)
+            exchange.is_dropped = True
+            self._session.send(Dropped(exchange.number))
             # As under uvicorn, the handler continues without its client, but not for ever.
             timer = self._loop.call_later(self._timeout_seconds, task.cancel)
             task.add_done_callback(lambda _: timer.cancel())
@@ -225,7 +262,7 @@ class AsgiRunner(AppRunner):
             with exchange.guard:
                 self._function.keep_routing_calls(self._context)
                 self._open_exchange(exchange)
-                await self._app.call(exchange.request, exchange.receive, exchange.send)
+                await self._app.call(exchange.scope, exchange.receive, exchange.send)
         except (Exception, SystemExit, asyncio.CancelledError, ReplacedModelError) as error:
             return error
         return None

@@ -45,6 +45,8 @@ class ResponseFramer:
         """Whether a piece has been made."""
         self.is_complete = False
         """Whether the last piece has been made. Any further bytes are ignored."""
+        self.route = ""
+        """See `Responded.route`."""
         self._task = task
         self._request = request
         self._status = 0
@@ -86,6 +88,13 @@ class ResponseFramer:
         """Return whether these bytes are all that Content-Length still promises."""
         return self._remaining is not None and len(body) >= self._remaining
 
+    def is_exceeded_by(self, body: bytes) -> bool:
+        """Return whether these bytes are more than Content-Length still promises, in a response with a body."""
+        return self._remaining is not None and len(body) > self._remaining and self._has_body()
+
+    def _has_body(self) -> bool:
+        return self._request.method != "HEAD" and self._status not in (204, 304)
+
     def split(self, body: bytes, *, has_more: bool) -> Iterator[Responded]:
         """Yield the pieces for the next bytes of the body.
 
@@ -104,8 +113,7 @@ class ResponseFramer:
 
     def _finish_head(self) -> bytes:
         """Choose how the client finds the end of the body."""
-        has_body = self._request.method != "HEAD" and self._status not in (204, 304)
-        if not has_body:
+        if not self._has_body():
             self._remaining = 0
         elif self._remaining is None and self._request.version == "1.1":
             self._is_chunked = True
@@ -122,7 +130,7 @@ class ResponseFramer:
             is_last |= self._remaining == 0
         self.has_begun = True
         self.is_complete = is_last
-        return Responded(self._task, self._status, head, data, self._is_chunked, is_last, self._closes)
+        return Responded(self._task, self._status, head, data, self._is_chunked, is_last, self._closes, self.route)
 
     def fail(self) -> Responded:
         """Return the last piece of an unfinished response: a 500, or else the end of its connection."""

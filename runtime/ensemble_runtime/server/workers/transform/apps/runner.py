@@ -10,11 +10,11 @@ from typing import Any
 
 from ensemble_runtime.programs.functions.predict.transform import PredictFunction
 from ensemble_runtime.programs.functions.project.entry import guard_call
-from ensemble_runtime.programs.transforms.base import Tensors
 from ensemble_runtime.programs.transforms.http_requests import HttpRequest
 from ensemble_runtime.programs.transforms.worker_interface import RunContext
-from ensemble_runtime.server.shm.transform_channel import CallFailed, Command, Dropped, RecordSettings, Responded
+from ensemble_runtime.server.shm.transform_channel import Command, RecordSettings, Responded
 from ensemble_runtime.server.shm.transform_table import TransformTable
+from ensemble_runtime.server.workers.transform.apps.cell_calls import AppCellMembers, CallCommands
 from ensemble_runtime.server.workers.transform.apps.responses import ResponseFramer
 from ensemble_runtime.server.workers.transform.cell_members import CellMembers
 from ensemble_runtime.server.workers.transform.gpu import check_context
@@ -25,17 +25,6 @@ from ensemble_runtime.server.workers.transform.session import WorkerSession
 logger = logging.getLogger(__name__)
 
 _MAX_LOGGED_PATH_BYTES = 200
-
-
-class _AppCellMembers(CellMembers):
-    """A call belongs to the worker, and to none of its requests; see `dispatch.transforms.app_scheduler`."""
-
-    def _find_owner(self, position: int) -> tuple[int, int]:
-        return 0, 0
-
-    def _handle_failure(self, failure: CallFailed) -> Tensors:
-        """The model's own method computes the call, so that no exception of ours reaches the app."""
-        return {}
 
 
 class Exchange:
@@ -70,7 +59,7 @@ class Exchange:
 class AppRunner(RecordRunner):
     """Runs the HTTP requests and the records of a web app."""
 
-    _cell_members_class = _AppCellMembers
+    _cell_members_class = AppCellMembers
 
     def __init__(
         self,
@@ -88,6 +77,7 @@ class AppRunner(RecordRunner):
         if isinstance(self._members, CellMembers):
             self._members.max_rows = sys.maxsize  # the gateway takes as many as fit
             self._members.reads_members = True
+            self._members.overlaps_calls = isinstance(commands, CallCommands)
 
     def _begin(self, tasks: Sequence[Any], count: int, settings: RecordSettings) -> None:
         self._members.begin()
@@ -96,10 +86,6 @@ class AppRunner(RecordRunner):
         self._table.items[self._worker] += 1
         self._members.begin()
         exchange.guard.enter_context(guard_call())
-
-    def _drop(self, exchange: Exchange) -> None:
-        exchange.is_dropped = True
-        self._session.send(Dropped(exchange.number))
 
     def _close_exchange(self, exchange: Exchange, error: BaseException | None) -> None:
         """End a request whose app has returned or raised.
