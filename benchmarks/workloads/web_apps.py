@@ -1,6 +1,7 @@
 """Flask and FastAPI apps after `ensemblectl save --app`, beside the same apps under gunicorn and uvicorn.
 
 Environment variables: ONLY names some apps, MODELS is a folder that keeps them between runs, and BUILD only saves them.
+WORKERS is the number of processes on both sides, by default one for each core.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
+
+import yaml
 
 from benchmarks.harness.common import Effort, Report, cores, main, progress
 from benchmarks.harness.engine_calls import require_engine_calls
@@ -31,6 +34,7 @@ _WAITING_CONNECTIONS = 128
 _WARM_SECONDS = 1.5
 _START_SECONDS = 600
 _WAIT_MS = 10
+_WORKERS = int(os.environ.get("WORKERS") or len(cores()))
 
 _FLASK = """
 from flask import Flask, request
@@ -80,6 +84,20 @@ async def predict(record: dict, request: Request):
     async with request.app.state.store.get("/") as response:
         return service.predict(record | await response.json())
 """
+_FLASK_WAITING = """
+import os
+import urllib3
+from flask import Flask, request
+from service import load_service
+
+app = Flask(__name__)
+service = load_service()
+store = urllib3.PoolManager(maxsize=64)
+
+@app.post("/predict")
+def predict():
+    return service.predict(request.get_json() | store.request("GET", os.environ["FEATURE_STORE"]).json())
+"""
 _FEATURE_STORE = f"""
 import asyncio, sys
 from aiohttp import web
@@ -97,6 +115,7 @@ _SOURCES = {
     "FastAPI": _FASTAPI.format(keyword="def"),
     "FastAPI, async": _FASTAPI.format(keyword="async def"),
     "FastAPI, waiting": _WAITING,
+    "Flask, waiting": _FLASK_WAITING,
 }
 HEADER = ("app", "framework", "own server, requests/s", "requests/s", "ratio", "own p99, ms", "p99, ms", "PSS ratio")
 
@@ -109,6 +128,7 @@ class App:
     module: str
     framework: str
     has_engines: bool = True
+    threads: int = 1
 
 
 APPS = (
@@ -120,12 +140,14 @@ APPS = (
     App("eight-models", "tabular_eight_models", "FastAPI"),
     App("columns", "tabular_columns", "Flask"),
     App("folds", "tabular_folds", "Flask"),
+    App("stack-threads", "tabular_stack", "Flask", threads=8),
     App("plain-trees-flask", "tabular_five_trees", "Flask", has_engines=False),
     App("plain-trees-fastapi", "tabular_five_trees", "FastAPI", has_engines=False),
     App("scorecard-flask", "web_apps_scorecard", "Flask", has_engines=False),
     App("scorecard-fastapi", "web_apps_scorecard", "FastAPI", has_engines=False),
     App("scorecard-async", "web_apps_scorecard", "FastAPI, async", has_engines=False),
     App("scorecard-waiting", "web_apps_scorecard", "FastAPI, waiting", has_engines=False),
+    App("scorecard-threads", "web_apps_scorecard", "Flask, waiting", has_engines=False, threads=8),
 )
 
 
@@ -146,6 +168,7 @@ def save_app(app: App, folder: Path) -> None:
     (source / "web.py").write_text(_SOURCES[app.framework])
     command = [sys.executable, "-P", "-m", "ensemblectl", "save", f"../{app.name}", "--app", "web:app"]
     command += ["--path", "/predict", "--data", "../sample.jsonl", *([] if app.has_engines else ["--member", "none"])]
+    command += ["--threads", str(app.threads)]
     with fresh_profiles(), hide_thread_variables():
         saved = subprocess.run(command, cwd=source, capture_output=True, text=True)
     if saved.returncode:
@@ -154,14 +177,20 @@ def save_app(app: App, folder: Path) -> None:
 
 
 def start_own_server(app: App, source: Path, port: int) -> Server:
-    """Run gunicorn or uvicorn with one worker for each core, and without an access log."""
-    workers = ["--workers", str(len(cores()))]
-    if app.framework == "Flask":
-        return Server(
-            ["-m", "gunicorn", "--chdir", str(source), "-b", f"127.0.0.1:{port}", *workers, "web:app"], ONE_THREAD
-        )
+    """Run gunicorn or uvicorn without an access log."""
+    workers = ["--workers", str(_WORKERS)]
+    if app.framework.startswith("Flask"):
+        options = ["--chdir", str(source), "-b", f"127.0.0.1:{port}", *workers, "--threads", str(app.threads)]
+        return Server(["-m", "gunicorn", *options, "web:app"], ONE_THREAD)
     run = f"import os, uvicorn.main; os.chdir({str(source)!r}); uvicorn.main()"
     return Server(["-c", run, "--port", str(port), "--no-access-log", *workers, "web:app"], ONE_THREAD)
+
+
+def set_workers(manifest: Path) -> None:
+    """Give a saved app as many workers as its own server has."""
+    document = yaml.safe_load(manifest.read_text())
+    document["spec"].setdefault("serving", {})["transformWorkers"] = _WORKERS
+    manifest.write_text(yaml.safe_dump(document))
 
 
 def await_checked_responses(server: Server, port: int, folder: Path) -> Target:
@@ -183,6 +212,7 @@ def measure_app(app: App, folder: Path, effort: Effort) -> list[str]:
     own_port = free_port()
     port = free_port()
     manifest = folder / app.name / "ensemble.yaml"
+    set_workers(manifest)
     connections = _WAITING_CONNECTIONS if app.framework.endswith("waiting") else _CONNECTIONS
     own_loads: list[Load] = []
     loads: list[Load] = []
@@ -232,13 +262,14 @@ def measure_web_apps(effort: Effort) -> Report:
     table = summarize_rows("with engines", [row for app, row in rows.items() if app.has_engines])
     table += summarize_rows("without", [row for app, row in rows.items() if not app.has_engines])
     method = (
-        "The first eight apps have the projects of tabular_projects.py behind `POST /predict`. The others have no "
+        "The first nine apps have the projects of tabular_projects.py behind `POST /predict`. The others have no "
         "engine: `plain-trees` is `five-trees` with `--member none`, `scorecard` is a product of two NumPy arrays, and "
-        f"`scorecard-waiting` first waits {_WAIT_MS} ms for a service on the same cores. Each is saved with "
-        "`ensemblectl save --app`, and served by plain `up` with an empty cache. Its own server is gunicorn with sync "
-        "workers, or uvicorn with uvloop and httptools, with one worker for each core, one thread in each library and "
+        f"`scorecard-waiting` and `scorecard-threads` first wait {_WAIT_MS} ms for a service on the same cores. Each "
+        "is saved with `ensemblectl save --app`, and served by plain `up` with an empty cache. Its own server is "
+        f"gunicorn, or uvicorn with uvloop and httptools. The workers on each side number {_WORKERS}, with 8 threads "
+        "if the name has `threads`. The own server has one thread in each library, and "
         f"no access log. After {CHECKED_RECORDS} responses of each are compared with the project's results, wrk posts "
-        f"different records over {_CONNECTIONS} connections, or {_WAITING_CONNECTIONS} to the waiting app, from the "
+        f"different records over {_CONNECTIONS} connections, or {_WAITING_CONNECTIONS} to a waiting app, from the "
         f"same cores. The servers take turns for {effort.rounds} rounds of {effort.seconds:g} s, each after "
         f"{_WARM_SECONDS} s of warm-up, and the figures are medians. The PSS includes `up` itself."
     )
