@@ -47,7 +47,7 @@ def can_be_fused(spec: EnsembleSpec, member: MemberSpec, kind: DeviceKind) -> bo
 
 
 def has_single_gpu_process(spec: EnsembleSpec) -> bool:
-    """Return whether the members on one GPU run in one process, which uploads the inputs once."""
+    """Return whether the members on one GPU run in one process that uploads the inputs once."""
     fixed = all(tensor.fixed for tensor in (*spec.inputs, *spec.outputs))
     return fixed and spec.serving.hosting is not Hosting.ISOLATED and can_share_gpu_process(spec.members)
 

@@ -192,7 +192,10 @@ def build_problem(
 
 
 def _find_isolated_device_types(spec: EnsembleSpec, member: MemberSpec, devices: Sequence[Device]) -> set[str]:
-    """Return the device types on which a member's cell has its own process and one batch in flight."""
+    """Return the device types on which a member's cell may have its own process and one batch in flight.
+
+    With variable shapes, that is so on a GPU up to release 0.10.0, and a plan must fit every supported runtime.
+    """
     if member.name in list_module_members(spec):
         devices = [device for device in devices if device.kind is not DeviceKind.GPU]
     if spec.serving.hosting is Hosting.ISOLATED or not all(x.fixed for x in (*spec.inputs, *spec.outputs)):

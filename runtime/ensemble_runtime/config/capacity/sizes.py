@@ -204,15 +204,15 @@ def _can_share_cpu_process(member: Member) -> bool:
 def _overlaps_batches(config: RuntimeConfig, device: Device) -> bool:
     """Return whether the cells of a device keep several batches in flight.
 
-    Variable shapes rule this out, because rows are gathered per batch, and so does a partitioned member.
+    A partitioned member rules this out.
     """
-    if not device.overlaps or not config.has_fixed_shapes:
+    if not device.overlaps:
         return False
     cells = [cell for cell in config.cells if cell.device == device.name]
     if any(cell.second_device is not None for cell in cells):
         return False
     if device.kind is not DeviceKind.GPU:
-        return True
+        return config.has_fixed_shapes
     names = {cell.member for cell in cells}
     return can_share_gpu_process([member for member in config.members if member.name in names])
 

@@ -368,7 +368,9 @@ def _check_replacement(config: RuntimeConfig, member: Member) -> Iterator[str]:
         elif cell.limit_bytes is not None:
             yield "has a memory limit on a shared GPU"
         elif devices[cell.device].kind is DeviceKind.GPU and batches_in_flight(config, cell) == 1:
-            yield "is on a GPU whose batches do not overlap, as with variable shapes or `hosting: Isolated`"
+            yield "is on a GPU whose batches do not overlap, as with `hosting: Isolated`"
+        elif devices[cell.device].kind is DeviceKind.GPU and not config.has_fixed_shapes:
+            yield "is on a GPU with variable shapes, where no model can load while CUDA graphs are captured"
 
 
 def _find_differences(old: Any, new: Any, path: FieldPath = ()) -> Iterator[FieldPath]:

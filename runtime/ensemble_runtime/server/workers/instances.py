@@ -10,7 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,6 +22,7 @@ from ensemble_runtime.models.backends.checks import check_outputs, exclude_nan_i
 from ensemble_runtime.models.backends.simulated import STAGES, SimulatedModel
 from ensemble_runtime.models.devices.cuda import CudaError
 from ensemble_runtime.models.engines.batch_adapter import BatchAdapter, Rows, allocate_shared_table
+from ensemble_runtime.models.engines.cuda.capture_lock import CAPTURE_LOCK
 from ensemble_runtime.models.engines.cuda.executor import (
     BatchExecutor,
     FinishBatch,
@@ -41,6 +42,8 @@ from ensemble_runtime.server.workers.unknown_categories import record_unknown_ca
 
 NonFiniteRows = NDArray[np.bool_] | None
 """Mask of the rows in a batch that hold NaN or infinity; None if there are none."""
+
+_Result = TypeVar("_Result")
 
 _WAKE_LATENCY = 0.001
 """Seconds by which a timed wait on a doorbell may overshoot."""
@@ -339,6 +342,57 @@ class GpuInstance(AsyncInstance):
 
     def _notify(self, _: object) -> None:
         ring(self._doorbell)
+
+
+class VariableShapeInstance(AsyncInstance):
+    """Runs all cells of a GPU in one process, each in a thread that gathers, computes and writes its batches.
+
+    The members have their own streams, so one computes while another copies.
+    """
+
+    in_order = False
+
+    def __init__(self, models: Mapping[int, Model], doorbell: int) -> None:
+        """`doorbell` is rung whenever a batch finishes."""
+        super().__init__({})
+        self.batches = len(models) + IN_FLIGHT - 1
+        self._doorbell = doorbell
+        self._models = dict(models)
+        self._threads = {cell: create_compute_thread(f"cell-{cell}") for cell in models}
+        self._last: dict[int, Future[Any]] = {}
+        self._tables += [self._models, self._threads, self._last]
+
+    def submit(self, cell: int, task: Callable[[], _Result]) -> Future[_Result]:
+        """Queue a task in a cell's thread. Only such tasks may call the cell's model."""
+
+        def run() -> _Result:
+            with CAPTURE_LOCK.share():
+                return task()
+
+        future = self._last[cell] = self._threads[cell].submit(run)
+        future.add_done_callback(lambda _: ring(self._doorbell))
+        return future
+
+    def begin(self, cell: int, rows: Rows, requests: RequestIds, *, individually: bool = True) -> BatchFuture:
+        raise AssertionError("variable-shape inputs have no adapter")
+
+    def compute_function(self, cell: int) -> ComputeFunction:
+        return _reject_variable_shapes
+
+    def model(self, cell: int) -> Model:
+        return self._models[cell]
+
+    def predict(self, cell: int, specs: Sequence[TensorSpec], inputs: Sequence[Array]) -> Sequence[Array]:
+        def compute() -> list[Array]:
+            return [output.copy() for output in self._models[cell].predict(inputs)]  # the next batch may reuse them
+
+        return self.submit(cell, compute).result()
+
+    def idle(self, cell: int) -> bool:
+        return cell not in self._last or self._last[cell].done()
+
+    def sleep(self, doorbell: int, seconds: float) -> None:
+        wait_for_ring_timeout(seconds, doorbell)
 
 
 def _with_private_tables(adapter: BatchAdapter, specs: Sequence[TensorSpec], inputs: Sequence[Array]) -> BatchAdapter:

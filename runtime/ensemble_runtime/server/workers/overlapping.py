@@ -10,15 +10,20 @@ import math
 import time
 from collections import deque
 from collections.abc import Sequence
-from typing import NamedTuple
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, NamedTuple, cast
 
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.codes import CANCELLED, SLOT
 from ensemble_runtime.server.shm.doorbells import Doorbells, wait_for_ring_timeout
 from ensemble_runtime.server.shm.member_queue import QueueConsumer
 from ensemble_runtime.server.shm.rings import WORDS, Entries, entry_rows_from_words
-from ensemble_runtime.server.workers.instances import AsyncInstance, BatchFuture, CellModel
+from ensemble_runtime.server.workers.instances import AsyncInstance, BatchFuture, CellModel, VariableShapeInstance
 from ensemble_runtime.server.workers.worker import Worker
+
+_RunningBatch = BatchFuture | Future[Any] | Exception | None
+"""A batch's future, or the error raised when starting it; None if it must be computed in parts."""
 
 
 class _InFlightBatch(NamedTuple):
@@ -31,8 +36,7 @@ class _InFlightBatch(NamedTuple):
     """The entries as a flat list of words."""
     began: int
     """Start time in CLOCK_MONOTONIC nanoseconds."""
-    running: BatchFuture | Exception | None
-    """The batch's future, or the error raised when starting it; None if it must be computed in parts."""
+    running: _RunningBatch
     model: CellModel | None
 
     def done(self) -> bool:
@@ -97,19 +101,25 @@ class OverlappingWorker(Worker):
             times.taken(words)
         if not self._in_flight:
             self._arena.batch_started[self.cell] = now
-        running: BatchFuture | Exception | None = None
         model = self._find_model(words[SLOT::WORDS])
-        # Leaving cancelled requests out would send the others to the reference model, which stalls the whole device.
-        if model is not None and self._fixed and not all(self._flags[slot] & CANCELLED for slot in words[SLOT::WORDS]):
-            try:
-                row_generations = self._arena.requests.row_generations(words)
-                wanted = model.add_up is not None or self._needs_member_outputs(words[SLOT::WORDS])
-                running = self._instance.begin(
-                    model.key, entry_rows_from_words(words), row_generations, individually=wanted
-                )
-            except Exception as error:  # a model may raise anything; the process has to go on
-                running = error
+        running = self._start_batch(consumer, count, words, model)
         self._in_flight.append(_InFlightBatch(consumer, count, words, now, running, model))
+
+    def _start_batch(
+        self, consumer: QueueConsumer, count: int, words: list[int], model: CellModel | None
+    ) -> _RunningBatch:
+        if isinstance(self._instance, VariableShapeInstance):
+            return self._instance.submit(self._current.key, partial(self._compute_in_parts, consumer, count))
+        slots = words[SLOT::WORDS]
+        # Leaving cancelled requests out would send the others to the reference model, which stalls the whole device.
+        if model is None or all(self._flags[slot] & CANCELLED for slot in slots):
+            return None
+        try:
+            row_generations = self._arena.requests.row_generations(words)
+            wanted = model.add_up is not None or self._needs_member_outputs(slots)
+            return self._instance.begin(model.key, entry_rows_from_words(words), row_generations, individually=wanted)
+        except Exception as error:  # a model may raise anything; the process has to go on
+            return error
 
     def report_done(self) -> bool:
         """Report the finished batches; return whether there were any."""
@@ -135,6 +145,8 @@ class OverlappingWorker(Worker):
             return self._compute_in_parts(consumer, batch.size)
         if isinstance(running, Exception):
             return self._failed_entries(consumer, batch.size, running)
+        if not self._fixed:  # the cell's thread has isolated the failures, and raises only if the GPU is lost
+            return cast(Entries, running.result())
         try:
             non_finite = running.result()
             if batch.model is not None and batch.model.add_up is not None:

@@ -44,6 +44,7 @@ from ensemble_runtime.server.workers.instances import (
     ModelInstance,
     SimulatedInstance,
     SyncInstance,
+    VariableShapeInstance,
     list_members,
 )
 from ensemble_runtime.server.workers.overlapping import OverlappingWorker, serve_overlapping
@@ -140,6 +141,9 @@ def _load_instance(
         instance = SyncInstance(loaded, adapters)
     elif device.kind is DeviceKind.SIMULATED:
         instance = SimulatedInstance(adapters)
+    elif not is_fixed:
+        release_device_memory()  # the warm-up ran on another stream, whose cached blocks no cell can reuse
+        instance = VariableShapeInstance(loaded, doorbells.descriptor(arena.geometry.hosts[cells[0]]))
     else:
         doorbell = doorbells.descriptor(arena.geometry.hosts[cells[0]])
         create_guard = partial(_create_executor_guard, arena, adapters)
@@ -201,7 +205,7 @@ def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, Fet
     members = [config.members[member] for member in list_members(arena, cell)]
     loaded = _load_members(arena, cell, device, models)
     batch_size, cache = config.cells[cell].batch_size, arena.tuning_caches[cell]
-    overlaps = arena.geometry.in_flight[cell] > 1
+    overlaps = arena.geometry.in_flight[cell] > 1 and config.has_fixed_shapes
     if len(loaded) == 1 and device.kind is DeviceKind.GPU and config.second_device(cell) is None:
         from ensemble_runtime.models.members.gpu_graphs import compile_blocking
 
