@@ -16,7 +16,7 @@ from ensemble_runtime.config import IN_FLIGHT, Device, Member, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.backends.base import Model, Rows
 from ensemble_runtime.models.backends.checks import warm_up
-from ensemble_runtime.models.devices.cuda import CudaContext
+from ensemble_runtime.models.devices.cuda import CudaContext, DeviceBuffer
 from ensemble_runtime.models.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.models.engines.cuda.executor import FinishBatch, release_device_memory
 from ensemble_runtime.models.engines.cuda.fused import ConcurrentExecutor, GpuFusedModel
@@ -25,9 +25,9 @@ from ensemble_runtime.models.engines.cuda.selection import reopen_model, select_
 from ensemble_runtime.models.engines.cuda.streams import StreamExecutor
 from ensemble_runtime.models.engines.fusion.group import FusionGroup
 from ensemble_runtime.models.engines.guard import list_padded_models
-from ensemble_runtime.models.engines.tuning_cache import TuningCache
+from ensemble_runtime.models.engines.tuning_cache import MemoryStore, TuningCache
 from ensemble_runtime.models.members.fusion import fusion_candidates
-from ensemble_runtime.models.members.gpu_graphs import compile_blocking
+from ensemble_runtime.models.members.gpu_graphs import SPARE_BYTES_KEY, compile_blocking
 from ensemble_runtime.models.members.loader import load_member
 
 _SAMPLES_PER_BUILD = 3
@@ -49,7 +49,7 @@ class GpuProfiler:
         rows: Sample = (),
     ) -> None:
         self._member, self._model, self._inputs, self._outputs = member, model, inputs, outputs
-        self._cache, self._rows = cache or TuningCache(), rows
+        self._cache, self._rows = cache or TuningCache(MemoryStore()), rows
         self._samples: dict[int, list[dict[str, float]]] = {}
         self._held: object = None
         """The engine of the last batch size, with its buffers."""
@@ -79,7 +79,9 @@ class GpuProfiler:
             adapter = batches.adapter
             device_inputs = DeviceInputs(CudaContext(), adapter.inputs)
             executor = select_executor(member, inputs, adapter, size, device_inputs, self._cache)
-        self._held = model, executor
+        # A cell captures further shapes while it serves, so the profile holds the rest of their budget.
+        spare_bytes = int(self._cache[SPARE_BYTES_KEY] or 0)
+        self._held = model, executor, DeviceBuffer(CudaContext(), spare_bytes) if spare_bytes else None
         if not isinstance(executor, StreamExecutor):
             varied = VariedBatches(member.name, model, inputs, outputs, size, self._rows)
             return lambda: {"seconds": mean(varied.batch(size))}

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -55,6 +55,22 @@ class Model(Protocol):
         Raises:
             Exception: Any error of the model on these rows.
         """
+
+
+ModuleWrapper = Callable[[Any, Callable[..., Any]], Callable[..., Any]]
+"""Takes a torch module and the function that calls it, and returns a replacement for that function."""
+
+
+@runtime_checkable
+class ModuleWrapping(Protocol):
+    """A model that calls one torch module, and lets a CUDA graph replace that call."""
+
+    @property
+    def can_wrap_module(self) -> bool:
+        """Whether the module is on a GPU, and needs no gradients."""
+
+    def wrap_module(self, wrap: ModuleWrapper) -> Model:
+        """Return a model with the same weights, which calls the result of `wrap`."""
 
 
 @dataclass(frozen=True)

@@ -37,6 +37,8 @@ from ensemble_runtime.models.backends.base import (
     Array,
     Model,
     ModelBackend,
+    ModuleWrapper,
+    ModuleWrapping,
     UncheckedModel,
     cast_output,
     default_cpu_device,
@@ -174,6 +176,15 @@ class PythonModel:
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         return map_row_groups(self._predict_group, self._reader.varying, inputs)
+
+    @property
+    def can_wrap_module(self) -> bool:
+        """See `ModuleWrapping`. Only the classes that `save` writes support it."""
+        return isinstance(self._instance, ModuleWrapping) and self._instance.can_wrap_module
+
+    def wrap_module(self, wrap: ModuleWrapper) -> PythonModel:
+        """See `ModuleWrapping`."""
+        return PythonModel(self._instance.wrap_module(wrap), self._reader, self._outputs)
 
     def _predict_group(self, inputs: Sequence[Array]) -> list[Array]:
         with contextlib.redirect_stdout(sys.stderr):

@@ -1,4 +1,8 @@
-"""Gives CUDA graphs to the GPU members that cannot have several batches in flight; see `BlockingStreamModel`."""
+"""Gives CUDA graphs to the GPU members whose rows cannot be uploaded from the arena's tables.
+
+If a model's shapes are known, its stream engine compiles them now (`BlockingStreamModel`). Otherwise a torch member
+gets a `CachedGraphModel`.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +12,11 @@ from copy import copy
 from dataclasses import replace
 from functools import partial
 
+import numpy as np
+
 from ensemble_runtime.config import Member, TensorSpec
-from ensemble_runtime.models.backends.base import Model
-from ensemble_runtime.models.backends.checks import find_working_length
+from ensemble_runtime.models.backends.base import Model, ModuleWrapping
+from ensemble_runtime.models.backends.checks import find_working_length, make_batch, summarize_error
 from ensemble_runtime.models.backends.tokenizer import GPU_BUCKETS
 from ensemble_runtime.models.backends.wrappers import PostprocessedModel
 from ensemble_runtime.models.engines.autotune import MakeRows, ModelBenchmark, Policy, autotune, sole_result
@@ -23,16 +29,22 @@ from ensemble_runtime.models.engines.cuda.streams import (
     DevicePreprocessedModel,
     padded_sizes,
 )
-from ensemble_runtime.models.engines.guard import GuardedModel
-from ensemble_runtime.models.engines.tuning_cache import TuningCache
+from ensemble_runtime.models.engines.guard import GuardedModel, PaddedModel, unwrap_engine
+from ensemble_runtime.models.engines.tuning_cache import REFERENCE, TuningCache
 from ensemble_runtime.models.members.preprocess import ColumnsModel, PreprocessedModel, TextModel
-from ensemble_runtime.models.members.validation import LengthLimitedModel
+from ensemble_runtime.models.members.validation import LengthLimitedModel, limit_specs
 
 logger = logging.getLogger(__name__)
 
 _LENGTHS = (16, 32, 48, 64, 96, 128, 192, 256, 384, 512, 768, 1024, 2048)
 """Texts are padded to these token counts, or to the model's maximum."""
 _PROBE_LENGTH = 32
+_BUDGET_LENGTH = 256
+"""A full batch of this length sets the budget of a graph cache. Much larger ones gain little from a graph."""
+_TORCH_GRAPHS = "torch.stream.cuda-graph"
+
+SPARE_BYTES_KEY = "spare graph bytes"
+"""Tuning cache key of the GPU memory that a cell may still take for graphs while it serves."""
 
 
 def compile_blocking(
@@ -43,8 +55,10 @@ def compile_blocking(
     Args:
         model: The warmed-up model on a GPU.
         cache: Records the decision, and holds the demoted engines.
-        overlaps: Whether the cell has several batches in flight.
+        overlaps: Whether all shapes are fixed, and the cell has several batches in flight.
     """
+    if isinstance(model, LengthLimitedModel):  # a longer row would fail an assertion on the device
+        inputs = limit_specs(inputs, model.longest)
     if isinstance(model, PostprocessedModel | LengthLimitedModel):
         wrapper = copy(model)
         wrapper.model = compile_blocking(member, model.model, inputs, batch_size, cache, overlaps=overlaps)
@@ -52,16 +66,20 @@ def compile_blocking(
     if isinstance(model, ColumnsModel) and model.whole_inputs is not None:
         compiled = compile_blocking(member, model.model, model.given, batch_size, cache, overlaps=overlaps)
         return replace(model, model=compiled)
-    select = partial(_select_engine, member, batch_size, cache)
-    sizes = padded_sizes(batch_size)
     if isinstance(model, TextModel):
         return _compile_text_model(member, model, batch_size, cache)
+    select = partial(_select_engine, member, batch_size, cache)
+    sizes = padded_sizes(batch_size)
+    if not isinstance(model, PreprocessedModel):
+        engines = stream_candidates(member, model)
+        if not engines or not all(spec.fixed for spec in inputs):
+            return _add_graph_cache(member, model, inputs, batch_size, cache)
+        if overlaps:
+            return model
+        build = partial(BlockingStreamModel, model, inputs, {1: sizes})
+        return select(model, _chain_builds(engines, build), inputs, [(size, 1) for size in sizes])
     if overlaps:
         return model
-    if not isinstance(model, PreprocessedModel):
-        build = partial(BlockingStreamModel, model, inputs, {1: sizes})
-        is_fixed = all(spec.fixed for spec in inputs)
-        return select(model, model, inputs, [(size, 1) for size in sizes], build) if is_fixed else model
     steps = stream_candidates(member.model_copy(update={"engines": None}), model.step)
     if not steps or not all(spec.fixed for spec in model.given):
         return model
@@ -74,7 +92,46 @@ def compile_blocking(
         )
 
     length = find_working_length(model, inputs, _PROBE_LENGTH)
-    return select(model, model.model, inputs, [(size, length) for size in sizes], build_chain)
+    engines = _chain_builds(stream_candidates(member, model.model), build_chain)
+    return select(model, engines, inputs, [(size, length) for size in sizes])
+
+
+def _add_graph_cache(
+    member: Member, model: Model, inputs: Sequence[TensorSpec], batch_size: int, cache: TuningCache
+) -> Model:
+    """Return a torch model file or a saved torch module with a graph cache, and any other model unchanged."""
+    bare = unwrap_engine(model)
+    if not isinstance(bare, ModuleWrapping) or not bare.can_wrap_module or not member.allows_engine(_TORCH_GRAPHS):
+        return model
+    from ensemble_runtime.models.engines.cuda.cached_graphs import CachedGraphModel  # deferred: it imports torch
+
+    is_fixed = all(spec.fixed for spec in inputs)
+    sizes = padded_sizes(batch_size) if is_fixed else sorted({1, batch_size})
+
+    def build() -> Model | None:
+        random = np.random.default_rng(0)
+        batches = [make_batch(inputs, size, length, random) for size in reversed(sizes)]
+        model.predict(batches[-1])  # sets its TF32 flags
+        cached = CachedGraphModel(member.name, bare)
+        # With fixed shapes, the other cells of the process take no `CAPTURE_LOCK`.
+        if not cached.warm_up(batches, captures_on_demand=not is_fixed):
+            return None
+        cache[SPARE_BYTES_KEY] = cached.spare_bytes
+        padded = PaddedModel(cached)
+        padded.predict(batches[0])  # it pads no batch beyond the largest one so far
+        return padded
+
+    engine = Candidate(_TORCH_GRAPHS, build, None if member.is_engine_pinned(_TORCH_GRAPHS) else 1.0)
+    try:
+        length = find_working_length(model, inputs, _BUDGET_LENGTH)
+        selected = _select_engine(member, batch_size, cache, model, [engine], inputs, [(x, length) for x in sizes])
+    except Exception as error:  # the model may reject synthetic rows, or run out of memory on them
+        logger.info("member '%s' runs without CUDA graphs: %s", member.name, summarize_error(error))
+        cache["stream"] = REFERENCE
+        selected = model
+    if not isinstance(selected, GuardedModel):
+        cache[SPARE_BYTES_KEY] = 0
+    return selected
 
 
 def _compile_text_model(member: Member, model: TextModel, batch_size: int, cache: TuningCache) -> Model:
@@ -86,9 +143,8 @@ def _compile_text_model(member: Member, model: TextModel, batch_size: int, cache
     shapes = [(size, length) for length, each in by_length.items() for size in each]
     inner = model.model
     build = partial(BlockingStreamModel, inner, model.given, by_length)
-    selected = _select_engine(
-        member, batch_size, cache, inner, inner, model.given, shapes, build, model.make_token_rows
-    )
+    engines = _chain_builds(stream_candidates(member, inner), build)
+    selected = _select_engine(member, batch_size, cache, inner, engines, model.given, shapes, model.make_token_rows)
     has_engine = isinstance(selected, GuardedModel) and selected is not inner
     if not has_engine:  # padding would only cost time
         model.stop_padding()
@@ -105,26 +161,36 @@ def _enable_length_buckets(member: Member, model: TextModel) -> list[int]:
     return []
 
 
+def _chain_builds(
+    engines: Sequence[Candidate[CompilerFactory]], build: Callable[[CompilerFactory], Model]
+) -> list[Candidate[Model]]:
+    """Return candidates that pass the result of each stream engine to `build`."""
+
+    def build_model(engine: Candidate[CompilerFactory]) -> Model | None:
+        factory = engine.build()
+        return None if factory is None else build(factory)
+
+    return [engine.with_build(partial(build_model, engine)) for engine in engines]
+
+
 def _select_engine(
     member: Member,
     batch_size: int,
     cache: TuningCache,
     reference: Model,
-    compiled: Model,
+    engines: Sequence[Candidate[Model]],
     inputs: Sequence[TensorSpec],
     shapes: Sequence[tuple[int, int]],
-    build: Callable[[CompilerFactory], Model],
     make_rows: MakeRows | None = None,
 ) -> Model:
-    """Autotune the stream engines of `compiled`, which is `reference` or its last part, on each of the shapes."""
-    engines = stream_candidates(member, compiled)
+    """Autotune some stream engines on each of the shapes."""
     if not engines:
         return reference
     thread = create_compute_thread(member.name)  # a graph belongs to the thread that captured it
 
-    def build_in_thread(engine: Candidate[CompilerFactory]) -> Model | None:
-        factory = engine.build()
-        return None if factory is None else ThreadBoundModel(thread.submit(build, factory).result(), thread)
+    def build_in_thread(engine: Candidate[Model]) -> Model | None:
+        model = thread.submit(engine.build).result()
+        return None if model is None else ThreadBoundModel(model, thread)
 
     candidates = [engine.with_build(partial(build_in_thread, engine)) for engine in engines]
     subject, fallback = f"member '{member.name}'", ThreadBoundModel(reference, thread)

@@ -62,6 +62,7 @@ from ensemble_runtime.models.members.validation import (
     ensure_row_independence,
     find_max_length,
     limit_length,
+    limit_specs,
 )
 
 logger = logging.getLogger(__name__)
@@ -159,7 +160,7 @@ def load_member(
     try:
         files = (path, prepare)
         longest = _find_length_for_gpu(member, files, selection.specs, read, device, cache)
-        model = _load_chain(member, files, _limit_specs(selection.specs, longest), read, device, load_file)
+        model = _load_chain(member, files, limit_specs(selection.specs, longest), read, device, load_file)
         preprocessed = model if isinstance(model, PreprocessedModel) else None
         model = selection.wrap(_limit_rows(model, selection.specs, longest))
         is_pinned = member.prepare is None or member.prepare.sha256 is not None
@@ -315,13 +316,6 @@ def _find_length_for_gpu(
     if longest is not None:
         cache[_MAX_LENGTH_KEY] = longest
     return longest
-
-
-def _limit_specs(inputs: Specs, longest: int | None) -> Specs:
-    """Lower `maxLength`, to which a tokenizer truncates, and beyond which no probe goes."""
-    if longest is None:
-        return inputs
-    return tuple(spec.model_copy(update={"max_length": min(spec.max_length, longest)}) for spec in inputs)
 
 
 def _limit_rows(model: Model, inputs: Specs, longest: int | None) -> Model:

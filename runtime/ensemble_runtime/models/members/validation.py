@@ -317,18 +317,25 @@ def limit_length(member: str, model: Model, inputs: Sequence[TensorSpec]) -> Mod
     return LengthLimitedModel(model, inputs, longest)
 
 
+def limit_specs(inputs: Sequence[TensorSpec], longest: int | None) -> tuple[TensorSpec, ...]:
+    """Lower `maxLength`, to which a tokenizer truncates, and beyond which no probe goes."""
+    if longest is None:
+        return tuple(inputs)
+    return tuple(spec.model_copy(update={"max_length": min(spec.max_length, longest)}) for spec in inputs)
+
+
 class LengthLimitedModel:
     """Rejects rows that are longer than the model accepts."""
 
     def __init__(self, model: Model, inputs: Sequence[TensorSpec], longest: int) -> None:
-        self.model, self._inputs, self._longest = model, inputs, longest
+        self.model, self._inputs, self.longest = model, inputs, longest
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
         for spec, values in zip(self._inputs, inputs, strict=True):
             length = max((n for n, dim in zip(values.shape[1:], spec.shape, strict=True) if dim == -1), default=0)
-            if length > self._longest:
-                raise ValueError(f"'{spec.name}' has {length} elements per row, expected at most {self._longest}")
+            if length > self.longest:
+                raise ValueError(f"'{spec.name}' has {length} elements per row, expected at most {self.longest}")
         return self.model.predict(inputs)
 
 

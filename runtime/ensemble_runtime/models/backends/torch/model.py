@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,7 @@ import torch
 
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, Precision, TensorSpec
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
-from ensemble_runtime.models.backends.base import Array, cast_output, match_tensors
+from ensemble_runtime.models.backends.base import Array, ModuleWrapper, cast_output, match_tensors
 from ensemble_runtime.models.backends.checks import (
     classify_errors,
     make_batch,
@@ -176,6 +177,18 @@ class TorchModel:
         return self._copy_input_layout(
             TorchModel(forward, TorchSignature(signature.inputs), member, inputs, outputs, device)
         )
+
+    @property
+    def can_wrap_module(self) -> bool:
+        """See `ModuleWrapping`."""
+        return self.framework == "torch" and self.device.type == "cuda"
+
+    def wrap_module(self, wrap: ModuleWrapper) -> TorchModel:
+        """See `ModuleWrapping`."""
+        model = copy(self)
+        model._forward = wrap(self.module, self.forward_native)
+        model._output_indices = list(range(len(self._outputs)))
+        return model
 
     def _copy_input_layout(self, model: TorchModel) -> TorchModel:
         model._mutates_inputs = self._mutates_inputs
