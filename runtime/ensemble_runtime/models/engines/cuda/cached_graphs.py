@@ -11,12 +11,15 @@ from typing import Any
 import torch
 
 from ensemble_runtime.models.backends.base import Array, ModuleWrapping
+from ensemble_runtime.models.engines.base import UnsupportedBatchError
 from ensemble_runtime.models.engines.cuda.capture_lock import CAPTURE_LOCK
 from ensemble_runtime.models.modules.conventions import Convention, read_tf32_flags
 from ensemble_runtime.models.modules.runner import ModuleRunner
 from ensemble_runtime.models.modules.trees import Tree, flatten, rebuild
 
 _DEVICE = torch.device("cuda", 0)
+_MAX_CONSTANT_BYTES = 2**12
+"""All arguments but the tensors are part of a graph's key, which the runner keeps."""
 _WARM_UP_RUNS = 4
 """A runner captures a shape after its third call, so the last run shows whether there is a graph."""
 
@@ -39,6 +42,8 @@ class _DeferringRunner(ModuleRunner):
         """Call the function or replay its graph. The result is valid until the next call."""
         with torch.inference_mode(False), torch.no_grad():
             arguments = flatten((args, kwargs))
+            if not arguments.tensors or len(arguments.skeleton) > _MAX_CONSTANT_BYTES:
+                raise UnsupportedBatchError("its rows are not tensors")
             arguments = arguments.with_tensors(tensor.to(_DEVICE) for tensor in arguments.tensors)
             output = self.launch(arguments)
             is_due = self.has_device_alone and arguments.describe_shapes() in self.due_shapes

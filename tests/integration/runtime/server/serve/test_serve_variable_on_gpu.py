@@ -75,7 +75,8 @@ def create_config(folder, gpu, modules, engines):
     }
 
 
-def test_members_share_a_process_and_capture_common_shapes(serve, gpu, tmp_path):
+@pytest.mark.extended
+def test_members_share_a_process_and_a_bad_request_fails_alone(serve, gpu, tmp_path):
     torch.manual_seed(0)
     modules = {"first": Filter(), "second": Filter(), "branching": Branching()}
     server = serve(create_config(tmp_path, gpu, modules, {"pin": [GRAPHS]}))
@@ -103,7 +104,7 @@ def test_members_share_a_process_and_capture_common_shapes(serve, gpu, tmp_path)
     assert "the engine failed" not in server.log.read_text()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_profile_counts_the_graphs_that_a_cell_may_add(gpu, tmp_path):
     def profile(engines):
         config = create_config(tmp_path, gpu, {"first": Filter()}, engines)
