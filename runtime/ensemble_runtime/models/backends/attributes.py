@@ -21,6 +21,8 @@ class ModelAttributes:
     """The model computes what its file holds. If the backend has changed it, an engine must not compile the file."""
     ignores_precision: bool = False
     """The model computes in FP32, although the member asks for a reduced precision. The member logs a warning."""
+    plans_kernels: bool = False
+    """The model plans its kernels for each new shape, and keeps few plans, so its batches should have few sizes."""
     plans_one_shape: bool = False
     """The model plans its kernels again whenever the batch size changes, so that size should change rarely."""
     emulate: Callable[[], Model] | None = None

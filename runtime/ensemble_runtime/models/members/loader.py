@@ -353,7 +353,7 @@ def _load_file(
     if member.model == optimize:
         model = optimize_model(reference, member, path, inputs, outputs, device, cache)
         model = model if adapt is None else adapt(model)
-    elif read_attributes(model).plans_one_shape and all(spec.fixed for spec in inputs):
+    elif read_attributes(model).plans_kernels and all(spec.fixed for spec in inputs):
         model = pad_batches(model, cache)
     if read_attributes(unwrap_engine(model)).ignores_precision:
         reason = "a GPU converts only to FP16, and only if the result passes verification and is not slower"

@@ -49,7 +49,13 @@ from ensemble_runtime.models.backends.onnx.batch_axis import (
     probe_batch_size,
 )
 from ensemble_runtime.models.backends.onnx.mapped_weights import MappedSession, MappedWeights
-from ensemble_runtime.models.backends.onnx.provider import create_session, run_options, session_options, uses_cuda
+from ensemble_runtime.models.backends.onnx.provider import (
+    create_session,
+    read_release,
+    run_options,
+    session_options,
+    uses_cuda,
+)
 from ensemble_runtime.models.backends.onnx.session import retry_with_extensions
 from ensemble_runtime.models.backends.wrappers import FixedBatchModel
 from ensemble_runtime.models.devices.resources import available_memory, return_free_pages
@@ -73,6 +79,8 @@ _WRITE_MEMORY_FACTOR = 3
 """Storing the weights for `MappedWeights` needs about this multiple of their size."""
 _STANDBY_DISABLED_OPTIMIZER = "TransposeOptimizer_CPUExecutionProvider"
 """It gives the cubic Resize of a ViT's position embeddings a layout that has no kernel, unless they are constants."""
+_RELEASE_WITH_PLAN_CACHE = (1, 32)
+"""From this release, a convolution keeps the plans of eight shapes, which are the padded sizes up to 128 rows."""
 _CONVOLUTIONS = ("Conv", "ConvTranspose", "FusedConv")
 _OP_TYPE_TAG = 0x22
 """In a serialized node, this byte and the name's length precede the name of the operator."""
@@ -123,7 +131,8 @@ class OnnxModel:
         """The static batch size in the file, if the session's graph has a dynamic one instead."""
         self._changed = changed if device.kind is DeviceKind.GPU else None  # for `reopen`; a graph may be large
         self._weights = self._weights if device.kind is DeviceKind.GPU else {}
-        self.plans_one_shape = uses_cuda(self.session) and self.has_operator(*_CONVOLUTIONS)
+        self.plans_kernels = uses_cuda(self.session) and self.has_operator(*_CONVOLUTIONS)
+        self.plans_one_shape = self.plans_kernels and read_release() < _RELEASE_WITH_PLAN_CACHE
         """See `ModelAttributes`."""
         if any_batch and self.fixed_batch is not None:
             raise ModelInvalidError(

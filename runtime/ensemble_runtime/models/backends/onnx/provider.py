@@ -155,6 +155,12 @@ def create_session(
     return session
 
 
+def read_release() -> tuple[int, int]:
+    """Return the major and the minor version of ONNX Runtime."""
+    major, minor = onnxruntime.__version__.split(".")[:2]
+    return int(major), int(minor)
+
+
 def uses_cuda(session: Any) -> bool:
     """Return whether a session has the CUDA provider."""
     return "CUDAExecutionProvider" in session.get_providers()
@@ -162,8 +168,7 @@ def uses_cuda(session: Any) -> bool:
 
 def find_faulty_operator(model: bytes | str) -> str | None:
     """Describe an operator of a serialized model, or of the model at a path, that must not run on a GPU."""
-    major, minor = onnxruntime.__version__.split(".")[:2]
-    faulty_modes = {mode for mode, fixed in _FIXED_ANTIALIASING.items() if (int(major), int(minor)) < fixed}
+    faulty_modes = {mode for mode, fixed in _FIXED_ANTIALIASING.items() if read_release() < fixed}
     if not faulty_modes or not has_marker(model, _MARKER):  # parsing a model needs as much memory as its weights
         return None
     import onnx

@@ -26,7 +26,7 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.models.backends.base import Array, Model, SumTerms
 from ensemble_runtime.models.backends.onnx.graph import sum_name, walk_nodes
 from ensemble_runtime.models.backends.onnx.model import OnnxModel
-from ensemble_runtime.models.backends.onnx.provider import run_options
+from ensemble_runtime.models.backends.onnx.provider import read_release, run_options
 from ensemble_runtime.models.devices.cuda import Stream
 from ensemble_runtime.models.engines.base import Engine
 from ensemble_runtime.models.engines.cuda.memory import DeviceRows
@@ -64,8 +64,7 @@ class OnnxGraphEngine(OnnxStreamEngine):
     _graphs = True
 
     def applies(self, target: Model) -> bool:
-        release = tuple(int(part) for part in onnxruntime.__version__.split(".")[:2])
-        if release < _MIN_GRAPH_RELEASE or not super().applies(target):
+        if read_release() < _MIN_GRAPH_RELEASE or not super().applies(target):
             return False
         assert isinstance(target, OnnxModel)
         return not target.has_operator(*_DATA_DEPENDENT_OPERATORS)
