@@ -24,7 +24,7 @@ from ensemble_runtime.config.fusion import expand_fused_groups
 from ensemble_runtime.config.member import Member, ModelSource
 from ensemble_runtime.config.rollouts.analysis import Analysis, AnalysisSums
 from ensemble_runtime.config.rollouts.fitted import Document, FittedFields, remove_fitted_fields
-from ensemble_runtime.config.runtime_config import RuntimeConfig
+from ensemble_runtime.config.runtime_config import Cell, RuntimeConfig
 from ensemble_runtime.config.serving import Quorum
 from ensemble_runtime.config.transforms.spec import (
     Transformable,
@@ -367,10 +367,13 @@ def _check_replacement(config: RuntimeConfig, member: Member) -> Iterator[str]:
             yield "pins CUDA graphs, which cannot be captured while the device serves"
         elif cell.limit_bytes is not None:
             yield "has a memory limit on a shared GPU"
-        elif devices[cell.device].kind is DeviceKind.GPU and batches_in_flight(config, cell) == 1:
-            yield "is on a GPU whose batches do not overlap, as with `hosting: Isolated`"
-        elif devices[cell.device].kind is DeviceKind.GPU and not config.has_fixed_shapes:
-            yield "is on a GPU with variable shapes, where no model can load while CUDA graphs are captured"
+        elif devices[cell.device].kind is DeviceKind.GPU and not _can_load_beside_batches(config, cell):
+            yield "is on a GPU with variable shapes, or whose batches do not overlap, as with `hosting: Isolated`"
+
+
+def _can_load_beside_batches(config: RuntimeConfig, cell: Cell) -> bool:
+    """With variable shapes, a GPU captures CUDA graphs while it serves, which a load would disturb."""
+    return config.has_fixed_shapes and batches_in_flight(config, cell) > 1
 
 
 def _find_differences(old: Any, new: Any, path: FieldPath = ()) -> Iterator[FieldPath]:

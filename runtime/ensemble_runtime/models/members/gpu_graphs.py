@@ -68,18 +68,23 @@ def compile_blocking(
         return replace(model, model=compiled)
     if isinstance(model, TextModel):
         return _compile_text_model(member, model, batch_size, cache)
-    select = partial(_select_engine, member, batch_size, cache)
-    sizes = padded_sizes(batch_size)
-    if not isinstance(model, PreprocessedModel):
-        engines = stream_candidates(member, model)
-        if not engines or not all(spec.fixed for spec in inputs):
-            return _add_graph_cache(member, model, inputs, batch_size, cache)
-        if overlaps:
-            return model
-        build = partial(BlockingStreamModel, model, inputs, {1: sizes})
-        return select(model, _chain_builds(engines, build), inputs, [(size, 1) for size in sizes])
+    if isinstance(model, PreprocessedModel):
+        return model if overlaps else _compile_chain(member, model, inputs, batch_size, cache)
+    engines = stream_candidates(member, model)
+    if not engines or not all(spec.fixed for spec in inputs):
+        return _add_graph_cache(member, model, inputs, batch_size, cache)
     if overlaps:
         return model
+    sizes = padded_sizes(batch_size)
+    candidates = _chain_builds(engines, partial(BlockingStreamModel, model, inputs, {1: sizes}))
+    return _select_engine(member, batch_size, cache, model, candidates, inputs, [(size, 1) for size in sizes])
+
+
+def _compile_chain(
+    member: Member, model: PreprocessedModel, inputs: Sequence[TensorSpec], batch_size: int, cache: TuningCache
+) -> Model:
+    """Compile the model behind a preprocessing graph, if that returns fixed shapes."""
+    sizes = padded_sizes(batch_size)
     steps = stream_candidates(member.model_copy(update={"engines": None}), model.step)
     if not steps or not all(spec.fixed for spec in model.given):
         return model
@@ -93,7 +98,7 @@ def compile_blocking(
 
     length = find_working_length(model, inputs, _PROBE_LENGTH)
     engines = _chain_builds(stream_candidates(member, model.model), build_chain)
-    return select(model, engines, inputs, [(size, length) for size in sizes])
+    return _select_engine(member, batch_size, cache, model, engines, inputs, [(size, length) for size in sizes])
 
 
 def _add_graph_cache(

@@ -133,15 +133,14 @@ def _load_instance(
     limit_torch(arena.config, planned)
     if device.kind is not DeviceKind.SIMULATED:
         trim_heap()
-    is_fixed = arena.config.has_fixed_shapes
-    adapters = {cell: _create_adapter(arena, cell, model) for cell, model in loaded.items()} if is_fixed else {}
+    adapters = _create_adapters(arena, loaded)
     adapters = add_recording(arena, adapters, {member for members, _ in reports for member in members})
     instance: ModelInstance
     if max(arena.geometry.in_flight[cell] for cell in cells) == 1:
         instance = SyncInstance(loaded, adapters)
     elif device.kind is DeviceKind.SIMULATED:
         instance = SimulatedInstance(adapters)
-    elif not is_fixed:
+    elif not arena.config.has_fixed_shapes:
         release_device_memory()  # the warm-up ran on another stream, whose cached blocks no cell can reuse
         instance = VariableShapeInstance(loaded, doorbells.descriptor(arena.geometry.hosts[cells[0]]))
     else:
@@ -303,6 +302,13 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
         CallCost.fit(seconds).write(cache)
     check_class_axis(member.name, model, config.inputs, config.outputs, config.combination)
     return model
+
+
+def _create_adapters(arena: Arena, models: Mapping[int, Model]) -> dict[int, BatchAdapter]:
+    """Return the adapter of each cell. There are none with variable shapes."""
+    if not arena.config.has_fixed_shapes:
+        return {}
+    return {cell: _create_adapter(arena, cell, model) for cell, model in models.items()}
 
 
 def _create_adapter(arena: Arena, cell: int, model: Model) -> BatchAdapter:
