@@ -49,8 +49,9 @@ def geometry_config(
         ({}, {"precision": "FP16"}),
     ],
 )
-def test_members_of_a_gpu_share_a_process(a: dict[str, Any], b: dict[str, Any]) -> None:
-    found = geometry(a, b)
+@pytest.mark.parametrize("length", [4, -1])
+def test_members_of_a_gpu_share_a_process(a: dict[str, Any], b: dict[str, Any], length: int) -> None:
+    found = geometry(a, b, x=length)
     assert (found.processes, found.in_flight) == (((0, 1),), (3, 3))
 
 
@@ -58,7 +59,6 @@ def test_members_of_a_gpu_share_a_process(a: dict[str, Any], b: dict[str, Any]) 
     "apart",
     [
         {"b": {"precision": "FP32Strict"}},
-        {"x": -1},
         {"kind": "CPU"},
         {"hosting": "Isolated"},
     ],
