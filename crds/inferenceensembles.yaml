@@ -3106,20 +3106,19 @@ spec:
                       required:
                       - name
                   volumes:
-                    description: 'Volumes, as in Kubernetes: configMap, secret, persistentVolumeClaim or emptyDir.'
+                    description: 'Volumes, as in Kubernetes: configMap, secret, persistentVolumeClaim, emptyDir or csi.'
                     maxItems: 16
                     type: array
                     x-kubernetes-list-map-keys:
                     - name
                     x-kubernetes-list-type: map
                     items:
-                      description: A volume with exactly one source. Host paths, CSI drivers and ServiceAccount tokens are
-                        not among them.
+                      description: A volume with exactly one source. Host paths and ServiceAccount tokens are not among them.
                       type: object
                       x-kubernetes-validations:
-                      - rule: '[has(self.configMap), has(self.secret), has(self.persistentVolumeClaim), has(self.emptyDir)].exists_one(given,
-                          given)'
-                        message: expected exactly one of configMap, secret, persistentVolumeClaim, emptyDir
+                      - rule: '[has(self.configMap), has(self.secret), has(self.persistentVolumeClaim), has(self.emptyDir),
+                          has(self.csi)].exists_one(given, given)'
+                        message: expected exactly one of configMap, secret, persistentVolumeClaim, emptyDir, csi
                         reason: FieldValueInvalid
                       properties:
                         name:
@@ -3235,6 +3234,43 @@ spec:
                               maxLength: 32
                               pattern: ^[0-9]+(\.[0-9]+)?(m|k|Ki|Mi|Gi|Ti|M|G|T)?$
                               type: string
+                        csi:
+                          description: A volume of a CSI driver that the administrator allows.
+                          type: object
+                          properties:
+                            driver:
+                              description: A driver that the administrator allows.
+                              maxLength: 63
+                              pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                              type: string
+                            volumeAttributes:
+                              additionalProperties:
+                                maxLength: 4096
+                                type: string
+                              description: Settings of the driver.
+                              maxProperties: 32
+                              type: object
+                            nodePublishSecretRef:
+                              description: A Secret with the driver's credentials, which the administrator allows.
+                              type: object
+                              properties:
+                                name:
+                                  description: Name of the Secret.
+                                  maxLength: 253
+                                  pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                  type: string
+                              required:
+                              - name
+                            fsType:
+                              description: Type of the file system.
+                              maxLength: 253
+                              pattern: ^[-._A-Za-z0-9]+$
+                              type: string
+                            readOnly:
+                              description: 'Default: true. Set false for the files that saved functions write.'
+                              type: boolean
+                          required:
+                          - driver
                       required:
                       - name
                   volumeMounts:

@@ -120,6 +120,8 @@ placementPolicy:
   secretNamespaces: []
   # PersistentVolumeClaims that volumes may write to. A * matches any text.
   writableClaims: []
+  # CSI drivers of ephemeral volumes, e.g. secrets-store.csi.k8s.io. A * matches any text.
+  csiDrivers: []
 
 # Defaults of all ensembles. Changing them restarts no pod, so they reach only new ones.
 ensembleDefaults:
@@ -131,6 +133,8 @@ ensembleDefaults:
   tolerations: []
   # RuntimeClass of their pods, with or without GPUs, unless spec.placement names one.
   runtimeClassName: ""
+  # RuntimeClass of their pods with GPUs, e.g. nvidia, unless spec.placement names one. It takes precedence over runtimeClassName.
+  gpuRuntimeClassName: ""
 
 inventory:
   # A static list of nodes and GPUs, which overrides node labels and ResourceSlices.
@@ -177,12 +181,15 @@ ports:
   liveness: 8080
   # Port of the operator's /metrics endpoint.
   metrics: 8081
-  # Port of the eviction webhook. The firewall of a private GKE cluster lets the API server reach only 443 and 10250.
+  # Port of the eviction webhook. The firewall of a private GKE cluster lets the API server reach only 443 and 10250. On
+  # Fargate, 10250 is taken.
   webhook: 10250
 
 evictionWebhook:
   # Hold the eviction of a serving pod until its replacement is ready. It needs the scope Cluster.
   enabled: true
+  # Maximum time of such a hold. EKS fails the update of a node group if a drain takes 15 minutes.
+  maxHoldSeconds: 720
 
 crds:
   # Install and upgrade the CustomResourceDefinitions with the chart.

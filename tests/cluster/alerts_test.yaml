@@ -101,6 +101,18 @@ tests:
       - {eval_time: 16m, alertname: EnsembleNotReady, exp_alerts: []}
       - {eval_time: 55m, alertname: EnsembleNotReady, exp_alerts: []}
       - {eval_time: 55m, alertname: EnsembleReplicasMissing, exp_alerts: []}
+  - interval: 1m
+    input_series:
+      - {series: 'ensembles_operator_eviction_webhook_failing{namespace="ops", reason="Unreachable"}', values: "1x20"}
+      - {series: 'ensembles_operator_eviction_webhook_failing{namespace="ops", reason="CannotListen"}', values: "0x20"}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: EnsembleEvictionWebhookFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: ops, reason: Unreachable}
+            exp_annotations:
+              summary: "The eviction webhook of the ensemble operator does not work: Unreachable."
+              description: A node drain may leave ensembles without a replica. The leader's log has the cause and the remedy.
   # Recording rules. For half an hour, "day" serves at a quarter of the capacity of two GPUs that cost 3.6 an hour, and
   # then it is at zero. "mixed" is overloaded, and also has a device without a price. "unused" serves no row.
   - interval: 1m

@@ -5,6 +5,7 @@ No kubelet runs here: the operator is a process that has the ServiceAccount's to
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 from collections.abc import Iterator, Mapping
@@ -15,6 +16,7 @@ import pytest
 import yaml
 
 from support.chart_values import EVERYTHING, VALUES, of_kind
+from support.releases import RELEASE_10, extract_release
 from support.testbed.binaries import provide
 from support.testbed.helm import CHART, Helm, Object
 from support.testbed.kwok import Kwok, gpu_node
@@ -234,6 +236,28 @@ def test_an_upgrade_keeps_every_object_and_every_pod(
         assert {pod["metadata"]["uid"] for pod in space.pods("digits")} == pods
         space.clear()
     installer.uninstall("ens", release)
+
+
+def test_upgrade_on_aks_does_not_conflict_with_its_admissions_enforcer(
+    kwok: Kwok, installer: Helm, tmp_path: Path
+) -> None:
+    plane, release = kwok.plane, kwok.plane.namespace()
+    name = f"{ACCOUNT}-evictions"
+    path = f"/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations/{name}"
+    installer.install("ens", release, chart=extract_release(RELEASE_10, tmp_path) / "charts" / "ensembles")
+    # AKS does this to each webhook without the annotation.
+    (webhook,) = plane.admin.get(path)["webhooks"]
+    not_managed = {"key": "kubernetes.azure.com/managedby", "operator": "NotIn", "values": ["aks"]}
+    webhook["namespaceSelector"]["matchExpressions"].append(not_managed)
+    patch = ("--field-manager=admissionsenforcer", "--patch", json.dumps({"webhooks": [webhook]}))
+    plane.kubectl("patch", "validatingwebhookconfiguration", name, *patch)
+
+    try:
+        for _ in range(2):
+            installer("upgrade", "ens", str(CHART), "--namespace", release, "--reset-then-reuse-values")
+        assert plane.admin.get(path)["metadata"]["annotations"]["admissions.enforcer/disabled"] == "true"
+    finally:
+        installer.uninstall("ens", release)
 
 
 def test_uninstalling_leaves_the_crds_and_says_so(kwok: Kwok, installer: Helm, namespace: str) -> None:

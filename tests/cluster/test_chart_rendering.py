@@ -117,6 +117,35 @@ def test_defaults_and_secret_namespaces_reach_the_operator(helm: Helm) -> None:
     assert settings.defaults.apply(Placement()) == Placement(tolerations=defaults["tolerations"])
 
 
+def test_settings_for_drains_and_volumes_reach_the_operator(helm: Helm) -> None:
+    values = {
+        "replicaCount": 2,
+        "evictionWebhook": {"maxHoldSeconds": 0},
+        "ensembleDefaults": {"gpuRuntimeClassName": "nvidia"},
+        "placementPolicy": {"csiDrivers": ["secrets-store.csi.k8s.io"]},
+    }
+    settings = read_settings(helm, values)
+    assert (settings.has_standby, settings.max_eviction_hold_seconds) == (True, 0)
+    assert settings.defaults.apply(Placement(), has_gpus=True).runtime_class_name == "nvidia"
+    assert TenantPolicy.from_settings(settings).csi_drivers == ("secrets-store.csi.k8s.io",)
+
+
+@pytest.mark.parametrize(
+    ("values", "permissions"),
+    [
+        ({}, {"ensembles": ["inferenceensembles", "pods"]}),
+        ({"watchNamespaces": ["a"]}, {"a": ["inferenceensembles"], "ensembles": ["pods"]}),
+        ({"watchNamespaces": ["a"], "evictionWebhook": {"enabled": False}}, {"a": ["inferenceensembles"]}),
+    ],
+)
+def test_helm_test_may_read_the_state_of_the_webhook(
+    helm: Helm, values: dict[str, Any], permissions: dict[str, list[str]]
+) -> None:
+    roles = [role for role in of_kind(helm.template(values), "Role") if role["metadata"]["name"].endswith("-test")]
+    granted = {role["metadata"]["namespace"]: [rule["resources"][0] for rule in role["rules"]] for role in roles}
+    assert granted == permissions
+
+
 def test_parent_chart_may_pass_unrelated_values(helm: Helm, tmp_path: Path) -> None:
     """An umbrella chart, with a condition, and a `global` as other charts of it read it."""
     chart = tmp_path / "umbrella"

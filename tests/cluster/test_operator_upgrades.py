@@ -13,8 +13,9 @@ import pytest
 import yaml
 
 from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.manifests.pod import SAFE_TO_EVICT
 from ensemble_operator.manifests.transforms import get_transform_key
-from support.releases import PREVIOUS_RELEASE, extract_release
+from support.releases import PREVIOUS_RELEASE, RELEASE_10, extract_release
 from support.testbed.history import Recording, count_fewest_endpoints, get_ready_endpoints
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import ENSEMBLES, Operator, Space, ensemble, is_ready, profile
@@ -146,6 +147,26 @@ def test_upgrade_from_the_previous_release_keeps_cpu_pods(
         with running(space, version, version / "crds", monkeypatch):
             assert {pod["metadata"]["uid"] for pod in space.pods()} == pods
             assert len(space.items("pods")) == len(pods)
+
+
+def test_upgrade_from_0_10_keeps_pods_whose_template_has_changed(
+    space: Space, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """New CPU pods get another anti-affinity, and another value of this annotation."""
+    space.profiles("a", "b", device_type="cpu-1", memory_mib=100)
+    protected = {"annotations": {SAFE_TO_EVICT: "false"}}
+    on_cpu = ensemble("cpu", space.namespace, devices={"kinds": ["CPU"]}, replicas=2, commonMetadata=protected)
+    for member in on_cpu["spec"]["members"]:
+        del member["deviceKinds"]
+    released = extract_release(RELEASE_10, tmp_path)
+    with running(space, released, released / "crds", monkeypatch):
+        space.plane.admin.apply(on_cpu)
+        space.apply("gpu", **ONE, replicas=2)
+        pods = wait_for_ready_pods(space, "cpu", 2) | wait_for_ready_pods(space, "gpu", 2)
+
+    with running(space, ROOT, ROOT / "crds", monkeypatch):
+        assert {pod["metadata"]["uid"] for pod in space.items("pods")} == pods
+        assert len(space.pods()) == len(pods)
 
 
 def test_fields_of_later_crds_are_ignored_and_reported(

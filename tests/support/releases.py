@@ -15,6 +15,8 @@ SUPPORTED_RELEASES = {9: "ce7b9f9c", 10: "bc5b4e5c"}
 """The commits of the releases whose runtimes the operator builds pods for; see `api.runtime_releases`."""
 UNSUPPORTED_RELEASE = "72232c88"
 """The last release, 0.8.0, whose pods only keep serving."""
+RELEASE_10 = "bc5b4e5c"
+"""The first release with the eviction webhook."""
 RELEASE_4 = "a490328a"
 """The last release whose CRDs did not validate the options of transforms."""
 _PATHS = ("operator", "runtime", "crds", "charts", "pyproject.toml", "README.md", "LICENSE")

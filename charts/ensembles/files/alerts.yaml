@@ -102,6 +102,14 @@ groups:
         annotations:
           summary: The ensemble operator is forbidden to {{ $labels.verb }} {{ $labels.kind }}.
           description: Check its RBAC permissions against the chart, and the namespace's quotas and admission policies.
+      - alert: EnsembleEvictionWebhookFailing
+        expr: max by (namespace, reason) (ensembles_operator_eviction_webhook_failing) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The eviction webhook of the ensemble operator does not work: {{ $labels.reason }}."
+          description: A node drain may leave ensembles without a replica. The leader's log has the cause and the remedy.
       - alert: EnsembleCRDsOutdated
         expr: max by (namespace) (ensembles_operator_crd_missing_fields) > 0
         for: 10m

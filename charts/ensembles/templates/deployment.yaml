@@ -83,6 +83,8 @@ spec:
               value: {{ join "," (.Values.placementPolicy).secretNamespaces | quote }}
             - name: ENSEMBLES_PLACEMENT_WRITABLE_CLAIMS
               value: {{ join "," (.Values.placementPolicy).writableClaims | quote }}
+            - name: ENSEMBLES_PLACEMENT_CSI_DRIVERS
+              value: {{ join "," (.Values.placementPolicy).csiDrivers | quote }}
             - name: ENSEMBLES_ENSEMBLE_DEFAULTS
               value: {{ if .Values.ensembleDefaults | default dict | values | compact }}{{ toJson .Values.ensembleDefaults | quote }}{{ else }}""{{ end }}
             - name: ENSEMBLES_RUNTIME_CA_CERTIFICATES
@@ -125,6 +127,12 @@ spec:
               value: {{ if (.Values.networkPolicy.ensembles).enabled }}{{ include "ensembles.networkPeers" . | quote }}{{ else }}""{{ end }}
             - name: ENSEMBLES_EVICTION_WEBHOOK
               value: {{ if include "ensembles.hasEvictionWebhook" . }}{{ .Release.Namespace }}/{{ include "ensembles.fullname" . }}-evictions{{ else }}""{{ end }}
+            {{- if hasKey (.Values.evictionWebhook | default dict) "maxHoldSeconds" }}
+            - name: ENSEMBLES_MAX_EVICTION_HOLD_SECONDS
+              value: {{ .Values.evictionWebhook.maxHoldSeconds | quote }}
+            {{- end }}
+            - name: ENSEMBLES_HAS_STANDBY
+              value: {{ gt $replicas 1 | quote }}
             - name: ENSEMBLES_WEBHOOK_PORT
               value: {{ include "ensembles.webhookPort" . | quote }}
             - name: ENSEMBLES_LIVENESS_PORT

@@ -21,6 +21,9 @@ kind: ValidatingWebhookConfiguration
 metadata:
   name: {{ $name }}
   labels: {{- include "ensembles.labels" . | nindent 4 }}
+  annotations:
+    # Otherwise AKS edits the namespaceSelector, and the next `helm upgrade` conflicts with that.
+    admissions.enforcer/disabled: "true"
 webhooks:
   - name: evictions.ensembles.dev
     admissionReviewVersions: [v1]
@@ -45,6 +48,14 @@ webhooks:
           operator: NotIn
           values: [kube-system, kube-node-lease]
           {{- end }}
+        {{- /* Helm may not remove what the platform has added, as AKS has to a webhook without the annotation. */}}
+        {{- $present := lookup "admissionregistration.k8s.io/v1" "ValidatingWebhookConfiguration" "" $name }}
+        {{- $webhook := $present.webhooks | default list | first | default dict }}
+        {{- range dig "namespaceSelector" "matchExpressions" list $webhook }}
+        {{- if ne .key "kubernetes.io/metadata.name" }}
+        - {{ toJson . }}
+        {{- end }}
+        {{- end }}
     failurePolicy: Ignore
     sideEffects: NoneOnDryRun
     timeoutSeconds: 5
@@ -57,12 +68,17 @@ metadata:
   labels: {{- include "ensembles.labels" . | nindent 4 }}
 spec:
   matchConstraints:
+    # The API server treats this field as one value, so a GitOps tool would report omitted defaults as drift.
+    matchPolicy: Equivalent
+    namespaceSelector: {}
+    objectSelector: {}
     resourceRules:
       - apiGroups: [admissionregistration.k8s.io]
         apiVersions: ["*"]
         operations: [UPDATE]
         resources: [validatingwebhookconfigurations]
         resourceNames: [{{ $name }}]
+        scope: "*"
   matchConditions:
     - name: operator
       expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:{{ include "ensembles.serviceAccountName" . }}'

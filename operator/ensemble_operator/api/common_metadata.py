@@ -59,12 +59,21 @@ class EnsembleDefaults(CommonMetadata):
 
     tolerations: tuple[Toleration, ...] = Field((), max_length=MAX_TOLERATIONS)
     runtime_class_name: ObjectName | Literal[""] = ""
+    gpu_runtime_class_name: ObjectName | Literal[""] = ""
+    """It takes precedence in pods with GPUs. Nodes without GPUs usually lack its handler."""
 
-    def apply(self, placement: Placement) -> Placement:
-        """Return a placement with these tolerations besides its own, and with this RuntimeClass unless it has one."""
+    def with_metadata(self, own: CommonMetadata | None) -> Self:
+        """Return the defaults for one ensemble, whose `commonMetadata` takes precedence."""
+        if own is None:
+            return self
+        return self.model_copy(update=self.add_to(own.add_to({})))
+
+    def apply(self, placement: Placement, *, has_gpus: bool = False) -> Placement:
+        """Return a placement with these tolerations besides its own, and with a RuntimeClass unless it has one."""
+        gpu_class = self.gpu_runtime_class_name if has_gpus else ""
         added = tuple(toleration for toleration in self.tolerations if toleration not in placement.tolerations)
         update = {
             "tolerations": placement.tolerations + added,
-            "runtime_class_name": placement.runtime_class_name or self.runtime_class_name or None,
+            "runtime_class_name": placement.runtime_class_name or gpu_class or self.runtime_class_name or None,
         }
         return placement.model_copy(update=update)

@@ -248,7 +248,7 @@ class Placement(Schema):
         json_schema_extra=keyed_list("name"),
     )
     volumes: Annotated[tuple[Volume, ...], Field(max_length=MAX_VOLUMES), distinct("name")] | None = optional(
-        "Volumes, as in Kubernetes: configMap, secret, persistentVolumeClaim or emptyDir.",
+        "Volumes, as in Kubernetes: configMap, secret, persistentVolumeClaim, emptyDir or csi.",
         json_schema_extra=keyed_list("name"),
     )
     volume_mounts: tuple[VolumeMount, ...] | None = optional(

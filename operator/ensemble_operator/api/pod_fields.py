@@ -40,6 +40,8 @@ _VolumeName = Annotated[
     str, StringConstraints(pattern=r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$", max_length=63 - len(USER_VOLUME_PREFIX))
 ]
 _Key = Annotated[str, StringConstraints(pattern=r"^[-._A-Za-z0-9]+$", max_length=253)]
+_AttributeName = Annotated[str, StringConstraints(pattern=r"^[-._/A-Za-z0-9]+$", max_length=253)]
+_AttributeValue = Annotated[str, StringConstraints(max_length=4096)]
 _FIELD_PATH = (
     r"^(metadata\.(name|namespace|uid|(labels|annotations)\['[-A-Za-z0-9_./]+'\])"
     r"|spec\.(nodeName|serviceAccountName)|status\.(hostIP|podIP)s?)$"
@@ -138,14 +140,44 @@ class EmptyDirVolume(Schema):
     size_limit: Quantity | None = base.optional("Maximum size.")
 
 
+class SecretReference(Schema):
+    """A Secret of the ensemble's namespace."""
+
+    name: ObjectName = Field(description="Name of the Secret.")
+
+
+class CsiVolume(Schema):
+    """An ephemeral volume of a CSI driver, such as a Secrets Store or a bucket."""
+
+    driver: str = Field(
+        pattern=r"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$",
+        max_length=63,
+        description="A driver that the administrator allows.",
+    )
+    volume_attributes: dict[_AttributeName, _AttributeValue] | None = base.optional(
+        "Settings of the driver.", max_length=32
+    )
+    node_publish_secret_ref: SecretReference | None = base.optional(
+        "A Secret with the driver's credentials, which the administrator allows."
+    )
+    fs_type: _Key | None = base.optional("Type of the file system.")
+    read_only: bool | None = base.optional("Default: true. Set false for the files that saved functions write.")
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether the pods may write to the volume."""
+        return self.read_only is False
+
+
 class Volume(Schema):
-    """A volume with exactly one source. Host paths, CSI drivers and ServiceAccount tokens are not among them."""
+    """A volume with exactly one source. Host paths and ServiceAccount tokens are not among them."""
 
     name: _VolumeName = Field(description="Name that `volumeMounts` refers to.")
     config_map: ConfigMapVolume | None = base.optional("A ConfigMap.")
     secret: SecretVolume | None = base.optional("A Secret that the administrator allows.")
     persistent_volume_claim: ClaimVolume | None = base.optional("A PersistentVolumeClaim.")
     empty_dir: EmptyDirVolume | None = base.optional("A scratch directory.")
+    csi: CsiVolume | None = base.optional("A volume of a CSI driver that the administrator allows.")
 
     @model_validator(mode="after")
     def _check_source(self) -> Self:
@@ -154,6 +186,7 @@ class Volume(Schema):
             secret=self.secret,
             persistentVolumeClaim=self.persistent_volume_claim,
             emptyDir=self.empty_dir,
+            csi=self.csi,
         )
         return self
 

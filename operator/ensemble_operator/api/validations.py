@@ -287,9 +287,9 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
     ),
     Volume: (
         Validation(
-            "[has(self.configMap), has(self.secret), has(self.persistentVolumeClaim), has(self.emptyDir)]"
-            ".exists_one(given, given)",
-            "expected exactly one of configMap, secret, persistentVolumeClaim, emptyDir",
+            "[has(self.configMap), has(self.secret), has(self.persistentVolumeClaim), has(self.emptyDir), "
+            "has(self.csi)].exists_one(given, given)",
+            "expected exactly one of configMap, secret, persistentVolumeClaim, emptyDir, csi",
         ),
     ),
     Toleration: (

@@ -12,10 +12,10 @@ from typing import NamedTuple, TypeVar
 from pydantic import ValidationError
 
 from ensemble_operator.api.autoscaling import Scale
+from ensemble_operator.api.common_metadata import EnsembleDefaults
 from ensemble_operator.api.document import spell
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.faults import explain
-from ensemble_operator.api.placement import Toleration
 from ensemble_operator.api.runtime_releases import RUNTIME_TOO_OLD
 from ensemble_operator.api.status import FaultReason
 from ensemble_operator.controller.kube.records import EnsembleRecord, PodRecord, ProfileRecord, SpecRevisionRecord
@@ -133,8 +133,8 @@ class ClusterState:
     """The persisted `ClusterOverview.pool_shapes`."""
     admissions: Mapping[tuple[str, str], Admission] = field(default_factory=dict)
     """By ensemble UID and `make_admission_key`, for its desired and its last good spec."""
-    default_tolerations: tuple[Toleration, ...] = ()
-    """Those that the installation adds to every pod."""
+    defaults: EnsembleDefaults = field(default_factory=EnsembleDefaults)
+    """What the installation adds to every pod."""
 
 
 class ClusterIndex:
@@ -461,6 +461,8 @@ class PlacementDecision:
     """By node, the faults that the plans take into account."""
     evicted_pods: frozenset[str] = frozenset()
     """Those of `ClusterState.evicted_pods` that are its own."""
+    is_victim: bool = False
+    """Whether another ensemble is trying to evict one of its pods, to preempt it."""
     sharing_note: str | None = None
     """The reason why a replica that may share a GPU has its own devices, or stays on an overloaded GPU."""
     warm_nodes: frozenset[str] = frozenset()
@@ -538,6 +540,8 @@ class ClusterOverview:
     """Whether the scheduler has work left, even if the cluster does not change."""
     prices: Mapping[str, NodePrices] = field(default_factory=dict)
     """By node, if known."""
+    spot_nodes: frozenset[str] = frozenset()
+    """The nodes that their labels or their declared pool mark as spot instances."""
 
 
 @dataclass(frozen=True, slots=True)

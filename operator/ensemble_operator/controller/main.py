@@ -91,7 +91,7 @@ async def run(settings: Settings) -> None:
         # Importing the planner is the longest step of a failover, so a standby does that while it waits for the Lease.
         worker.start()
         pod_name = os.environ.get("HOSTNAME") or socket.gethostname()
-        webhook = EvictionWebhook(kube, settings, pod_name)
+        webhook = EvictionWebhook(kube, settings, metrics, pod_name)
         await webhook.leave_service()
         elections, renewals = await _become_leader(kube, settings, pod_name, namespaces, heartbeat)
         metrics.leader.set(1)
@@ -117,7 +117,7 @@ async def run(settings: Settings) -> None:
                 ).run(),
                 UpdateObserver(reconciler.list_updating_pods, reconciler.update_reports).run(),
                 Autoscaler(cache, reconciler).run(),
-                webhook.run(reconciler),
+                webhook.run(reconciler, namespaces[0] or "default"),
                 monitor_crds(kube, metrics),
                 _monitor_namespaces(kube, settings, namespaces),
                 *renewals,

@@ -128,6 +128,9 @@ class Metrics:
         self.last_cycle = gauge("last_cycle_timestamp_seconds", "End time of the last reconcile cycle.")
         self.outdated = gauge("crd_missing_fields", "Fields that the installed CRDs lack.")
         self.leader = gauge("leader", "1 on the leader, 0 on a standby.")
+        self.webhook_failing = gauge(
+            "eviction_webhook_failing", "1 if the eviction webhook has this fault.", ["reason"]
+        )
         self.orphans = gauge("orphaned_pods", "Pods whose ensemble does not exist.")
         self._collector = _EnsembleCollector()
         self.registry.register(self._collector)

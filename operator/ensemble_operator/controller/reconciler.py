@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.controller.decision import Decision
+from ensemble_operator.controller.evictions import EvictionRequests, must_leave_at_once
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import KubeClient, KubeError, retry_until_available
 from ensemble_operator.controller.kube.leader_election import LeaderElection
@@ -74,7 +75,8 @@ class Reconciler:
             now=lambda: datetime.now(UTC),
         )
         self._scope = Scope(sources, scopes or dict.fromkeys(sources, (settings.namespace,)), elections)
-        self._memory = Memory(NodeFaults(settings.node_patience_seconds))
+        evictions = EvictionRequests(settings.max_eviction_hold_seconds)
+        self._memory = Memory(NodeFaults(settings.node_patience_seconds), evictions)
         self._cycles = CycleRunner(self._context, self._scope, self._memory, worker)
         metrics.export_usage(lambda: self._memory.compute_fleet_usage(time.monotonic()))
         self._beat = beat
@@ -114,23 +116,25 @@ class Reconciler:
         return self._memory.slow_replicas.is_suspect(pod)
 
     def should_hold_eviction(self, namespace: str, name: str) -> bool:
-        """Return whether the eviction of a pod must wait, and if so trigger the move of its replica."""
+        """Return whether the eviction of a pod must wait, and trigger the move of its replica."""
         cached = self._context.cache.get(PODS, namespace, name)
         pod = cached.record.own if cached and isinstance(cached.record, PodRecord) else None
         if pod is None or not self.is_managed(namespace) or not _is_serving(pod):
             return False
         if self._memory.is_victim(pod):  # the operator's own eviction
             return False
-        is_held = self._memory.evictions.should_hold(pod, time.monotonic())
-        if is_held:
+        pods = self._context.cache.list_managed_pods().values()
+        is_urgent = must_leave_at_once(pod, pods, self._memory.spot_nodes)
+        is_held = self._memory.evictions.should_hold(pod, time.monotonic(), is_urgent=is_urgent)
+        if is_held or is_urgent:
             self.trigger()
         return is_held
 
     def should_hold_own_eviction(self, node: str) -> bool:
         """Return whether the eviction of the operator's pod, which runs on this node, must wait."""
         pods = self._context.cache.list_managed_pods().values()
-        has_replicas = any(pod.node == node and _is_serving(pod) for pod in pods)
-        return has_replicas and self._memory.evictions.should_hold_operator(node, time.monotonic())
+        has_neighbors = any(pod.node == node and _is_serving(pod) for pod in pods)
+        return self._memory.evictions.should_hold_operator(time.monotonic(), has_neighbors=has_neighbors)
 
     def list_updating_pods(self) -> list[tuple[ManagedPod, float]]:
         """Return the pods that in-place updates wait for, each with its progress deadline in seconds."""

@@ -137,8 +137,9 @@ class Settings(BaseModel):
         "", description="Comma-separated namespaces in which they may use any Secret of that namespace."
     )
     placement_writable_claims: str = Field("", description="Comma-separated claims that its volumes may write to.")
+    placement_csi_drivers: str = Field("", description="Comma-separated CSI drivers that its volumes may use.")
     ensemble_defaults: Json[EnsembleDefaults] | None = Field(
-        None, description="The labels, annotations, tolerations and runtimeClassName of all ensembles, in JSON."
+        None, description="The labels, annotations, tolerations and RuntimeClasses of all ensembles, in JSON."
     )
     runtime_ca_certificates: Annotated[str, AfterValidator(_check_certificates)] = Field(
         "", max_length=65_536, description="Certificate authorities in PEM that pods trust besides the public ones."
@@ -180,6 +181,12 @@ class Settings(BaseModel):
             "NAMESPACE/NAME of the eviction webhook's Service. Its ValidatingWebhookConfiguration has the same name. "
             "If empty, no eviction waits for a replacement."
         ),
+    )
+    max_eviction_hold_seconds: float = Field(
+        720, ge=0, le=86_400, description="Maximum time for which an eviction waits for a replacement."
+    )
+    has_standby: bool = Field(
+        False, description="Whether a standby runs. A PodDisruptionBudget then keeps held evictions during a failover."
     )
     webhook_port: Port = Field(10250, description="Port of the eviction webhook; 0 picks a free port.")
     liveness_port: Port = Field(8080, description="Port of /healthz; 0 picks a free port.")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Container, Hashable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -24,6 +24,7 @@ _AUTOSCALER_LABELS = (
     *("topology.kubernetes.io/region", "topology.kubernetes.io/zone"),
 )
 """Labels that a new node gets even if its pool does not declare them. The autoscaler matches them with the pod."""
+_REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 _SINGLE_NODE_MODES = {"ReadWriteOnce", "ReadWriteOncePod"}
 
 
@@ -120,9 +121,32 @@ def parse_admitted_pod(sent: Mapping[str, Any], admitted: Mapping[str, Any]) -> 
     return AdmittedPod(tuple(affinities), tuple(tolerations))
 
 
+def select_node_rules(pod_spec: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of a pod's spec that decide on which kinds of nodes it may run, without a node's name."""
+    terms = _get_required_affinity(pod_spec).get("nodeSelectorTerms") or ()
+    rules = {name: pod_spec.get(name) for name in ("nodeSelector", "tolerations", "runtimeClassName")}
+    return rules | {"terms": [term.get("matchExpressions") or [] for term in terms]}
+
+
+def parse_running_pod(rules: Mapping[str, Any], own_labels: Container[str]) -> AdmittedPod:
+    """Return what admission has added to the result of `select_node_rules`: the rules on other than `own_labels`."""
+    selector = rules["nodeSelector"] or {}
+    added: dict[str, Any] = {
+        "nodeSelector": {key: value for key, value in selector.items() if key not in own_labels},
+        "tolerations": rules["tolerations"],
+    }
+    terms = []
+    for term in rules["terms"]:
+        expressions = [rule for rule in term if rule["key"] not in own_labels]
+        terms.append({"matchExpressions": expressions})
+    if terms and all(term["matchExpressions"] for term in terms):  # otherwise one of them allows every node
+        added["affinity"] = {"nodeAffinity": {_REQUIRED: {"nodeSelectorTerms": terms}}}
+    return parse_admitted_pod({}, added)
+
+
 def _get_required_affinity(pod_spec: Mapping[str, Any]) -> Mapping[str, Any]:
     node_affinity = (pod_spec.get("affinity") or {}).get("nodeAffinity") or {}
-    return node_affinity.get("requiredDuringSchedulingIgnoredDuringExecution") or {}
+    return node_affinity.get(_REQUIRED) or {}
 
 
 def _describe_terms(selector: Mapping[str, Any]) -> str:

@@ -13,6 +13,7 @@ from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.node import GPU_TYPE_LABELS
 from ensemble_operator.inventory.static import SPOT_LABELS
 from ensemble_operator.inventory.unpinned import ANY_NODE
+from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object, dump_without_defaults
 from ensemble_runtime.config import DeviceKind
 
@@ -61,11 +62,29 @@ def build_node_selection(
     return fields
 
 
-def spread_replicas(spec: Object, sibling_labels: Mapping[str, str]) -> None:
-    """Make an unpinned pod prefer the zones and the nodes that have the fewest of its siblings."""
+def list_selecting_labels(devices: Sequence[Device], placement: Placement) -> set[str]:
+    """Return the node labels by which `build_node_selection` may have restricted a pod with these devices."""
+    keys = {*GPU_TYPE_LABELS, *_GPU_SHARING_LABELS, "kubernetes.io/os", "kubernetes.io/arch"}
+    keys.update(placement.node_selector, dict(devices[0].awaits))
+    if instruction_set := get_instruction_set_label(devices[0].type):
+        keys.add(instruction_set)
+    if placement.spot is not Spot.ALLOWED:
+        keys.update(key for key, _ in SPOT_LABELS)
+    for term in placement.required_terms:
+        keys.update(rule.key for rule in term.match_expressions or ())
+    return keys
+
+
+def spread_replicas(spec: Object, sibling_labels: Mapping[str, str], replica: int) -> None:
+    """Make an unpinned pod prefer the zones and the nodes that have the fewest of its siblings.
+
+    The pod that it replaces does not count, because it would drive its successor into the zone of a sibling.
+    """
     preferences = []
     for key in ("topology.kubernetes.io/zone", "kubernetes.io/hostname"):
-        term = {"topologyKey": key, "labelSelector": {"matchLabels": dict(sibling_labels)}}
+        is_other_replica = _build_expression(labels.COPY, "NotIn", str(replica))
+        selector = {"matchLabels": dict(sibling_labels), "matchExpressions": [is_other_replica]}
+        term = {"topologyKey": key, "labelSelector": selector}
         preferences.append({"weight": 100, "podAffinityTerm": term})
     affinity = spec.setdefault("affinity", {})
     affinity["podAntiAffinity"] = {"preferredDuringSchedulingIgnoredDuringExecution": preferences}

@@ -54,6 +54,7 @@ _PRE_STOP_COMMAND = f"kill -s USR1 1; sleep {PRE_STOP_SECONDS}"
 _SLACK_SECONDS = 5
 SAFE_TO_EVICT = "cluster-autoscaler.kubernetes.io/safe-to-evict"
 """Without this annotation, Cluster Autoscaler evicts no pod whose controller is a custom resource."""
+_DO_NOT_DISRUPT = "karpenter.sh/do-not-disrupt"
 _DISPOSABLE_VOLUMES = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
 """The annotation that tells Cluster Autoscaler that the pod's emptyDir volumes hold nothing worth keeping."""
 
@@ -110,7 +111,7 @@ class PodTemplate:
 
 def build_pod(workload: Workload, placement: Placement, settings: PodSettings) -> PodTemplate:
     """Build a pod with the ensemble's placement and the installation's settings."""
-    placement = settings.defaults.apply(placement)
+    placement = settings.defaults.apply(placement, has_gpus=workload.has_gpus)
     main = _build_main_container(workload, placement, settings)
     user = settings.user
     spec: Object = {
@@ -134,8 +135,21 @@ def build_pod(workload: Workload, placement: Placement, settings: PodSettings) -
         spec["initContainers"] = _build_fetch_containers(workload, placement, settings)
     spec |= _collect_placement_fields(placement, settings)
     _add_user_settings(spec, placement)
-    annotations = _annotate_disposable_volumes(placement) if workload.is_evictable else {}
-    return PodTemplate(spec, dict(placement.labels), annotations | placement.annotations)
+    template = PodTemplate(spec, dict(placement.labels), dict(placement.annotations))
+    if workload.is_evictable:
+        add_default_annotation(template, _DISPOSABLE_VOLUMES, _list_disposable_volumes(placement), settings)
+    return template
+
+
+def add_default_annotation(template: PodTemplate, key: str, value: str, settings: PodSettings) -> None:
+    """Annotate a pod, unless its placement or the common annotations, which are added later, have the key."""
+    if key not in (settings.defaults.annotations or {}):
+        template.annotations.setdefault(key, value)
+
+
+def is_protected(annotations: Mapping[str, str]) -> bool:
+    """Return whether these annotations keep a node autoscaler, and so the operator too, from moving a pod."""
+    return annotations.get(SAFE_TO_EVICT) == "false" or annotations.get(_DO_NOT_DISRUPT) == "true"
 
 
 def _add_user_settings(spec: Object, placement: Placement) -> None:
@@ -156,6 +170,10 @@ def _add_user_settings(spec: Object, placement: Placement) -> None:
 def _add_user_volume(volumes: list[Object], volume: Volume) -> Object:
     """Add a volume of the placement to those of a pod, and return the fields that its mounts need."""
     name = USER_VOLUME_PREFIX + volume.name
+    if volume.csi is not None:
+        volumes.append({"name": name, "csi": {"readOnly": True} | dump_without_defaults(volume.csi)})
+        # A driver may ignore the volume's own flag.
+        return {"name": name} if volume.csi.is_writable else {"name": name, "readOnly": True}
     if volume.persistent_volume_claim is None:
         volumes.append(dump_without_defaults(volume) | {"name": name})
         return {"name": name}
@@ -174,9 +192,9 @@ def _add_user_volume(volumes: list[Object], volume: Volume) -> Object:
     return {"name": name, **access}
 
 
-def _annotate_disposable_volumes(placement: Placement) -> dict[str, str]:
+def _list_disposable_volumes(placement: Placement) -> str:
     scratch = [USER_VOLUME_PREFIX + volume.name for volume in placement.volumes or () if volume.empty_dir is not None]
-    return {_DISPOSABLE_VOLUMES: ",".join(["tmp", "shm", "cache", *scratch])}
+    return ",".join(["tmp", "shm", "cache", *scratch])
 
 
 def _build_main_container(workload: Workload, placement: Placement, settings: PodSettings) -> Object:

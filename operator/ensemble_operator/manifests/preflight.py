@@ -72,7 +72,8 @@ def build_admission_pod(owner: Owner, spec: EnsembleSpec, settings: PodSettings,
         tolerates_gpu_nodes=has_gpu,
     )
     # The planner knows which nodes are spot nodes, also those without a label.
-    template = build_pod(workload, spec.placement.model_copy(update={"spot": Spot.ALLOWED}), settings)
+    placement = spec.placement.model_copy(update={"spot": Spot.ALLOWED})
+    template = build_pod(workload, settings.defaults.apply(placement, has_gpus=has_gpu), settings)
     (container,) = template.spec["containers"]
     _reduce_container(container, settings.rules)
     add_serving_settings(template.spec, spec.serving)

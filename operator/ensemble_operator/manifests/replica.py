@@ -32,6 +32,7 @@ from ensemble_operator.manifests.pod import (
     SAFE_TO_EVICT,
     PodTemplate,
     Workload,
+    add_default_annotation,
     add_serving_settings,
     add_shard_settings,
     add_update_volume,
@@ -131,7 +132,8 @@ def build_replica_objects(
         spec = template.spec
         add_serving_settings(spec, config.serving, is_app=part.head and find_app_options(config) is not None)
         add_update_volume(spec)
-        _add_scheduling_hints(template, plan, {labels.ENSEMBLE: owner.name, labels.REVISION: pod_revision})
+        sibling_labels = {labels.ENSEMBLE: owner.name, labels.REVISION: pod_revision}
+        _add_scheduling_hints(template, plan, sibling_labels, copy, settings)
         download_secrets = select_download_secrets(ensemble.spec, is_head=part.head)
         add_download_sidecars(spec, download_secrets, settings)
         if part.head:
@@ -179,14 +181,16 @@ def _list_gpus_to_claim(part: PodPlan) -> list[Device]:
     return [device for device in part.of(DeviceKind.GPU) if device.driver and device.share is None]
 
 
-def _add_scheduling_hints(template: PodTemplate, plan: Plan, sibling_labels: labels.Labels) -> None:
+def _add_scheduling_hints(
+    template: PodTemplate, plan: Plan, sibling_labels: labels.Labels, replica: int, settings: PodSettings
+) -> None:
     """Guide kube-scheduler and node autoscalers, if the replica is one CPU pod that names no node."""
     if is_unpinned(plan.devices):
-        spread_replicas(template.spec, sibling_labels)
+        spread_replicas(template.spec, sibling_labels, replica)
     # A pod that waits for a pool is unpinned once it is scheduled.
     if is_unpinned([replace(device, awaits=()) for device in plan.devices]):
         avoid_gpu_nodes(template.spec)
-        template.annotations.setdefault(SAFE_TO_EVICT, "true")
+        add_default_annotation(template, SAFE_TO_EVICT, "true", settings)
 
 
 def _choose_node(part: PodPlan, plan: Plan) -> str | None:

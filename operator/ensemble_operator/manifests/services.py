@@ -105,15 +105,16 @@ def _build_network_policy(
     }
 
 
-def build_disruption_budget(owner: Owner, replicas: int, pods: int = 0) -> Object | None:
+def build_disruption_budget(owner: Owner, replicas: int, pods: int = 0, *, is_holding: bool = False) -> Object | None:
     """Build a PodDisruptionBudget that allows one pod to be evicted at a time.
 
     A single replica gets none, because its node could never be drained.
 
     Args:
         pods: The total number of pods, if replicas have several. A replica that loses any of its pods is down.
+        is_holding: Whether to allow no eviction until a replacement is ready, even for a single replica.
     """
-    if replicas < 2:
+    if replicas < 2 and not is_holding:
         return None
     all_pods = {labels.ENSEMBLE: owner.name, labels.COMPONENT: labels.SERVING}
     chosen = all_pods if pods > replicas else labels.select_heads(owner.name)
@@ -122,7 +123,7 @@ def build_disruption_budget(owner: Owner, replicas: int, pods: int = 0) -> Objec
         "kind": "PodDisruptionBudget",
         "metadata": owner.metadata(owner.name, labels.build_common_labels(owner.name)),
         "spec": {
-            "minAvailable": max(replicas, pods) - 1,
+            "minAvailable": max(replicas, pods) - (0 if is_holding else 1),
             "selector": {"matchLabels": chosen},
             "unhealthyPodEvictionPolicy": "AlwaysAllow",
         },

@@ -113,14 +113,19 @@ class Fleet:
         self.dropped: dict[str, float] = {}
         """The rows per second that were dropped in the last round, by ensemble."""
         self.after_round: Callable[[], None] = lambda: None
+        self.has_leader = True
+        """Without one, no cycle runs and the eviction webhook does not respond."""
         self.api.store({"kind": "PriorityClass", "metadata": {"name": "high"}, "value": 1000})
         self.api.admit_pod = self._admit_pod
         self.api.admits_eviction = self.admits_eviction
+        self._settings: dict[str, Any] = {}
         self.set_pools()
         self.restart_operator()
 
     def restart_operator(self, **overrides: Any) -> None:
-        given = {"runtime_image_onnx": "runtime:onnx", "runtime_image_full": "runtime:full", **overrides}
+        given = (
+            {"runtime_image_onnx": "runtime:onnx", "runtime_image_full": "runtime:full"} | self._settings | overrides
+        )
         settings = Settings(**given, static_inventory="pools", static_namespace="operator", node_patience_seconds=120)
         sources = {getattr(resources, name): "" for name in _SOURCES}
         cache = ObjectCache()
@@ -133,12 +138,23 @@ class Fleet:
         self._observer = observer.PodObserver(cache, self._operator.update_stats, **options)
         self._polled_at = self.api.seconds
         self._cycled_at = -math.inf
+        self.has_leader = True
+
+    def add_standby(self) -> None:
+        """Restart the operator as the chart does with two replicas. An earlier release has no settings for that."""
+        settings = {"eviction_webhook": "operator/evictions", "has_standby": True}
+        self._settings = {name: value for name, value in settings.items() if name in Settings.model_fields}
+        self.restart_operator()
 
     def admits_eviction(self, pod: Body) -> bool:
         """Send a request to the operator's eviction webhook, which an earlier release lacks."""
-        if not hasattr(self._operator, "should_hold_eviction"):
+        if not self.has_leader or not hasattr(self._operator, "should_hold_eviction"):
             return True
         return not self._operator.should_hold_eviction(pod["metadata"]["namespace"], pod["metadata"]["name"])
+
+    def admits_operator_eviction(self) -> bool:
+        """Send a request to evict the leader, whose node runs no replica."""
+        return not self._operator.should_hold_own_eviction("system")
 
     def set_pools(self, *pools: Body) -> None:
         """Declare node pools. They add a node only when a test does."""
@@ -334,7 +350,8 @@ class Fleet:
         return self.api.seconds >= min(cycles.next_due(), self._cycled_at + _RESYNC_SECONDS)
 
     async def _run_round(self, seconds: float) -> None:
-        await self._reconcile()
+        if self.has_leader:
+            await self._reconcile()
         self.nodes.step()
         self._update_host_quotas()
         self._serve_requests(seconds)

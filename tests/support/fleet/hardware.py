@@ -9,6 +9,7 @@ from enum import Enum, auto
 from support.sample_objects import Body
 
 GPU = "nvidia.com/gpu"
+ZONE = "topology.kubernetes.io/zone"
 BATCH_SIZE = 8
 
 

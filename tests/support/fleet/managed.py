@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from support.fleet.cluster import Fleet
-from support.fleet.hardware import A100, GPU
+from support.fleet.hardware import A100, GPU, ZONE
 from support.fleet.nodes import get_amount, is_pinned
 from support.sample_objects import Body
 from support.simulated_cluster import is_available, is_live
@@ -18,6 +19,8 @@ NODE_MIB = (16 * 1024, 128 * 1024)
 _UNNEEDED_SECONDS = 60
 _DRAIN_SECONDS = 1500
 """The timeout of a drain. It outlasts the progress deadline, for which an eviction may wait for a replacement."""
+SPOT = {"karpenter.sh/capacity-type": "spot"}
+_NOTICE_SECONDS = 120
 _PLATFORM = {"kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64"}
 
 
@@ -28,6 +31,10 @@ class _Drain:
     ends: float
     only_uid: str | None = None
     """Set if one pod is evicted, and its node stays schedulable."""
+    maintenance_seconds: float = 0.0
+    """The time for which the node stays cordoned once it is empty."""
+    is_reclaimed: bool = False
+    """Whether the node vanishes at the end, even with pods."""
 
 
 def _is_unschedulable(pod: Body) -> bool:
@@ -49,7 +56,11 @@ class ManagedCluster:
         self.forbidden_nodes: set[str] = set()
         """The nodes of another team, which no autoscaler manages."""
         self.has_timed_out = False
-        """Whether the last drain or eviction has left a pod on its node."""
+        """Whether one of the last drains or evictions has left a pod on its node."""
+        self.lost_endpoints = 0
+        """The pods that were still ready when the last spot node vanished."""
+        self.zones = 0
+        """The number of zones, over which new nodes are dealt out."""
         self.node_labels = rules.node_labels if rules else {}
         self._cores = cores
         self._gpus = gpus
@@ -59,7 +70,9 @@ class ManagedCluster:
         self._orders: dict[str, tuple[float, int]] = {}
         """By the UID of a pod, when its node joins, and the node's memory."""
         self._admitted: set[str] = set()
-        self._drain: _Drain | None = None
+        self._drains: list[_Drain] = []
+        self._returns: dict[str, float] = {}
+        """When each node's maintenance ends."""
         self._changed_at = 0.0
         self._bind = fleet.nodes.schedule
         fleet.nodes.schedule = self._schedule
@@ -67,11 +80,15 @@ class ManagedCluster:
 
     @property
     def is_at_rest(self) -> bool:
-        return not self._orders and self._drain is None and self._choose_unneeded_node() is None
+        is_busy = self._orders or self._drains or self._returns
+        return not is_busy and self._choose_unneeded_node() is None
 
     def add_node(self, memory_mib: int = NODE_MIB[0]) -> None:
         labels = self.fleet.api.node_selector | self.node_labels
-        self._add_machine(f"node-{next(self._numbers)}", memory_mib, labels)
+        number = next(self._numbers)
+        if self.zones:
+            labels[ZONE] = f"zone-{number % self.zones}"
+        self._add_machine(f"node-{number}", memory_mib, labels)
         self._changed_at = self.fleet.api.seconds
 
     def confine(self, forbidden_nodes: int) -> None:
@@ -94,16 +111,17 @@ class ManagedCluster:
             if millis:
                 self.fleet.add_foreign_pod(name, gpus=gpus, cores=millis / 1000)
 
-    def has_capacity_elsewhere(self, pod: Body) -> bool:
-        """Return whether a copy of a pod could start on another node."""
+    def list_nodes_with_capacity(self, pod: Body, excluded: Collection[str]) -> list[str]:
+        """Return the other nodes on which a copy of a pod could start."""
         nodes = self.fleet.nodes
+        names = []
         for name in self.list_nodes():
             machine = nodes.machines[name]
             has_gpus = get_amount(pod, GPU) <= len(nodes.list_free_gpus(machine))
             has_capacity = has_gpus and nodes.has_capacity(machine, get_amount(pod, "cpu"), get_amount(pod, "memory"))
-            if has_capacity and name != pod["spec"]["nodeName"]:
-                return True
-        return False
+            if has_capacity and name not in excluded:
+                names.append(name)
+        return names
 
     def remove_other_teams(self) -> None:
         for pod in self.fleet.api.list_objects("Pod", "batch"):
@@ -125,10 +143,17 @@ class ManagedCluster:
         now = self.fleet.api.seconds
         self._begin_drain(_Drain(pod["spec"]["nodeName"], now, now + _DRAIN_SECONDS, pod["metadata"]["uid"]))
 
-    def drain(self, node: str) -> None:
+    def drain(self, node: str, maintenance_seconds: float = 0) -> None:
         """Begin to drain a node as kubectl does, which evicts right after it cordons. The node then returns."""
+        now = self.fleet.api.seconds
         self.fleet.cordon(node)
-        self._begin_drain(_Drain(node, self.fleet.api.seconds, self.fleet.api.seconds + _DRAIN_SECONDS))
+        self._begin_drain(_Drain(node, now, now + _DRAIN_SECONDS, maintenance_seconds=maintenance_seconds))
+
+    def reclaim(self, node: str) -> None:
+        """Give a spot node its notice. Karpenter taints it, and evicts its pods until the machine is gone."""
+        now = self.fleet.api.seconds
+        self._taint(node, KARPENTER.taint)
+        self._begin_drain(_Drain(node, now, now + _NOTICE_SECONDS, is_reclaimed=True))
 
     def expire(self, node: str) -> None:
         """Begin to end a node as Karpenter does at `expireAfter`: it taints the node and evicts in the same step."""
@@ -137,8 +162,13 @@ class ManagedCluster:
     def step(self) -> None:
         if self._rules is not None:
             self._scale_up()
-        if self._drain is not None:
-            self._continue_drain(self._drain)
+        for node, due in list(self._returns.items()):
+            if due <= self.fleet.api.seconds:
+                del self._returns[node]
+                self.fleet.cordon(node, is_cordoned=False)
+        if self._drains or self._returns:
+            for drain in list(self._drains):
+                self._continue_drain(drain)
         elif self.fleet.api.seconds >= self._changed_at + _UNNEEDED_SECONDS:
             self._scale_down()
 
@@ -190,14 +220,19 @@ class ManagedCluster:
         if node is not None:
             self._taint_and_drain(node, self._rules.taint, self._rules.delay_seconds, self._rules.eviction_seconds)
 
-    def _taint_and_drain(self, node: str, key: str, delay_seconds: float, eviction_seconds: float) -> None:
+    def _taint(self, node: str, key: str) -> None:
         taint = {"key": key, "effect": "NoSchedule"}
         self.fleet.api.update(self.fleet.api.objects["Node", "", node], {"spec": {"taints": [taint]}})
+
+    def _taint_and_drain(self, node: str, key: str, delay_seconds: float, eviction_seconds: float) -> None:
+        self._taint(node, key)
         starts = self.fleet.api.seconds + delay_seconds
         self._begin_drain(_Drain(node, starts, starts + eviction_seconds))
 
     def _begin_drain(self, drain: _Drain) -> None:
-        self._drain = drain
+        if not self._drains:
+            self.has_timed_out = False
+        self._drains.append(drain)
         self._continue_drain(drain)
 
     def _continue_drain(self, drain: _Drain) -> None:
@@ -209,14 +244,23 @@ class ManagedCluster:
                 for pod in pods:
                     self._request_eviction(pod)
             return
-        self.has_timed_out = bool(pods)
-        if pods or drain.only_uid or self.fleet.nodes.machines[drain.node].is_cordoned:
+        self._end_drain(drain, pods)
+
+    def _end_drain(self, drain: _Drain, pods: list[Body]) -> None:
+        now = self.fleet.api.seconds
+        if drain.is_reclaimed:
+            self.lost_endpoints = sum(map(is_available, pods))
+            pods = []
+        self.has_timed_out |= bool(pods)
+        if drain.maintenance_seconds and not pods:
+            self._returns[drain.node] = now + drain.maintenance_seconds
+        elif pods or drain.only_uid or self.fleet.nodes.machines[drain.node].is_cordoned:
             self.fleet.cordon(drain.node, is_cordoned=False)  # this also removes the taint
         else:
             self.fleet.remove_node(drain.node)
             if self._rules is None or not self.fleet.nodes.machines:  # a fixed size, or a minimum of one node
                 self.add_node()
-        self._drain = None
+        self._drains.remove(drain)
         self._changed_at = now
 
     def _request_eviction(self, pod: Body) -> None:

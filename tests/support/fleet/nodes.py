@@ -103,6 +103,32 @@ def _selects(pod: Body, machine: Machine) -> bool:
     )
 
 
+def _list_anti_affinity_terms(pod: Body) -> list[Body]:
+    anti_affinity = pod["spec"].get("affinity", {}).get("podAntiAffinity", {})
+    preferences = anti_affinity.get("preferredDuringSchedulingIgnoredDuringExecution", ())
+    return [preference["podAffinityTerm"] for preference in preferences]
+
+
+def _is_selected(pod: Body, selector: Body) -> bool:
+    pod_labels = pod["metadata"].get("labels", {})
+    for rule in selector.get("matchExpressions", ()):
+        if (pod_labels.get(rule["key"]) in rule["values"]) != (rule["operator"] == "In"):
+            return False
+    return selector["matchLabels"].items() <= pod_labels.items()
+
+
+def _list_repelling_keys(pod: Body, other: Body) -> list[str]:
+    """Return a topology key for each rule that keeps a new pod away from a scheduled one.
+
+    kube-scheduler applies the anti-affinity of both pods. A spread constraint ignores terminating pods.
+    """
+    rules = [(term, other) for term in _list_anti_affinity_terms(pod)]
+    rules += [(term, pod) for term in _list_anti_affinity_terms(other)]
+    if is_live(other):
+        rules += [(constraint, other) for constraint in pod["spec"].get("topologySpreadConstraints", ())]
+    return [rule["topologyKey"] for rule, target in rules if _is_selected(target, rule["labelSelector"])]
+
+
 def _find_failure(pod: Body, container: Container) -> Failure | None:
     if container.is_on_broken_machine:
         return container.machine.failure
@@ -204,18 +230,22 @@ class Nodes:
         )
 
     def _count_siblings(self, pod: Body) -> Counter[str]:
-        """Count by node the pods that a pod's preferred anti-affinity selects."""
-        anti_affinity = pod["spec"].get("affinity", {}).get("podAntiAffinity", {})
+        """Count by node the pods from which anti-affinity or a spread constraint keeps a pod away."""
         siblings: Counter[str] = Counter()
-        for preference in anti_affinity.get("preferredDuringSchedulingIgnoredDuringExecution", ()):
-            term = preference["podAffinityTerm"]
-            if term["topologyKey"] != "kubernetes.io/hostname":
+        for other in self._api.list_objects("Pod", pod["metadata"]["namespace"]):
+            home = self.machines.get(other["spec"].get("nodeName"))
+            if home is None:
                 continue
-            for other in self._api.list_objects("Pod", pod["metadata"]["namespace"]):
-                is_selected = term["labelSelector"]["matchLabels"].items() <= other["metadata"]["labels"].items()
-                if is_selected and "nodeName" in other["spec"]:
-                    siblings[other["spec"]["nodeName"]] += 1
+            for key in _list_repelling_keys(pod, other):
+                siblings.update(self._list_nodes_in_domain(home, key))
         return siblings
+
+    def _list_nodes_in_domain(self, home: Machine, key: str) -> list[str]:
+        if key == "kubernetes.io/hostname":
+            return [home.name]
+        if key not in home.labels:
+            return []
+        return [name for name, machine in self.machines.items() if machine.labels.get(key) == home.labels[key]]
 
     def _admits(self, machine: Machine, pod: Body) -> bool:
         taints = {taint["key"] for taint in self._api.objects["Node", "", machine.name]["spec"].get("taints", ())}

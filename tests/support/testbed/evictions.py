@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
@@ -21,8 +22,8 @@ _ACCOUNT = "ens-ensembles"
 
 
 @contextmanager
-def run_operator_with_webhook(plane: ControlPlane, helm: Helm, **settings: str) -> Iterator[Operator]:
-    """Run the operator with the chart's permissions and its webhook."""
+def install_webhook(plane: ControlPlane, helm: Helm, **settings: str | float) -> Iterator[Operator]:
+    """Yield an operator with the chart's permissions and its webhook. It is neither started nor connected."""
     plane.admin.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": RELEASE_NAMESPACE}})
     token = plane.service_account(RELEASE_NAMESPACE, _ACCOUNT)
     objects = [*_render_objects(helm), _build_operator_pod()]
@@ -30,19 +31,27 @@ def run_operator_with_webhook(plane: ControlPlane, helm: Helm, **settings: str) 
     try:
         with mock.patch.dict("os.environ", HOSTNAME=OPERATOR_POD):
             operator = Operator(plane, token=token, eviction_webhook=f"{RELEASE_NAMESPACE}/{WEBHOOK}", **settings)
-        with operator:
-            _connect_webhook(operator, starts=1)
-            pod = plane.admin.path(_build_operator_pod())
-            wait_for(lambda: "ensembles.dev/leader" in plane.admin.get(pod)["metadata"].get("labels", {}), "a leader")
+        with _disconnect_webhook(plane):
             yield operator
     finally:
         plane.kubectl("delete", "--ignore-not-found", "-f", "-", manifests=objects, namespace=RELEASE_NAMESPACE)
 
 
+@contextmanager
+def run_operator_with_webhook(plane: ControlPlane, helm: Helm, **settings: str | float) -> Iterator[Operator]:
+    """Run the operator with the chart's permissions and its webhook."""
+    with install_webhook(plane, helm, **settings) as operator, operator:
+        connect_webhook(operator, starts=1)
+        pod = plane.admin.path(_build_operator_pod())
+        wait_for(lambda: "ensembles.dev/leader" in plane.admin.get(pod)["metadata"].get("labels", {}), "a leader")
+        yield operator
+
+
 def restart_with_webhook(operator: Operator) -> None:
     starts = len(_list_ports(operator))
-    operator.restart()
-    _connect_webhook(operator, starts + 1)
+    with _disconnect_webhook(operator.plane):
+        operator.restart()
+        connect_webhook(operator, starts + 1)
 
 
 def evict(space: Space, pod: Manifest, **options: str) -> bool:
@@ -71,9 +80,10 @@ def _render_objects(helm: Helm) -> list[Manifest]:
 
 
 def _build_operator_pod() -> Manifest:
+    labels = {"app.kubernetes.io/name": "ensemble-operator", "app.kubernetes.io/instance": "ens"}
     container = {"name": "operator", "image": "operator"}
     spec = {"schedulerName": "none", "serviceAccountName": _ACCOUNT, "containers": [container]}
-    metadata = {"name": OPERATOR_POD, "namespace": RELEASE_NAMESPACE}
+    metadata = {"name": OPERATOR_POD, "namespace": RELEASE_NAMESPACE, "labels": labels}
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 
 
@@ -81,11 +91,23 @@ def _list_ports(operator: Operator) -> list[int]:
     return [line["webhookPort"] for line in operator.log() if "webhookPort" in line]
 
 
-def _connect_webhook(operator: Operator, starts: int) -> None:
+def connect_webhook(operator: Operator, starts: int) -> None:
     """Give the API server the port that the operator has picked in this start."""
     wait_for(lambda: len(_list_ports(operator)) == starts, "the webhook's port")
     operator.idle()
-    service = {"port": _list_ports(operator)[-1]}
-    patch = {"webhooks": [{"name": "evictions.ensembles.dev", "clientConfig": {"service": service}}]}
-    operator.plane.kubectl("patch", "validatingwebhookconfiguration", WEBHOOK, "--patch", json.dumps(patch))
+    _set_port(operator.plane, _list_ports(operator)[-1])
     operator.idle()
+
+
+@contextmanager
+def _disconnect_webhook(plane: ControlPlane) -> Iterator[None]:
+    """Send the API server to a port that refuses connections, so that the operator's dry runs reach nothing else."""
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        _set_port(plane, closed.getsockname()[1])
+        yield
+
+
+def _set_port(plane: ControlPlane, port: int) -> None:
+    patch = {"webhooks": [{"name": "evictions.ensembles.dev", "clientConfig": {"service": {"port": port}}}]}
+    plane.kubectl("patch", "validatingwebhookconfiguration", WEBHOOK, "--patch", json.dumps(patch))

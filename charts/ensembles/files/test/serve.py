@@ -16,10 +16,13 @@ import urllib.request
 from typing import Any
 
 from kubernetes import client, config
+from webhook import find_webhook_problem
 
 NAMESPACE = os.environ["NAMESPACE"]
 NAME = os.environ["ENSEMBLE"]
 SECONDS = float(os.environ["SECONDS"])
+WEBHOOK_SECONDS = 40.0
+"""It covers two of the operator's checks."""
 ROWS = [[1.0, 2.0, 3.0, 4.0], [0.5, 0.0, -1.0, 8.0]]
 KIND: dict[str, Any] = {
     "group": "ensembles.dev",
@@ -30,7 +33,7 @@ KIND: dict[str, Any] = {
 
 
 def main() -> int:
-    """Create the ensemble, check one prediction, and return the exit code."""
+    """Create the ensemble, check one prediction and the eviction webhook, and return the exit code."""
     config.load_incluster_config()
     ensembles = client.CustomObjectsApi()
     hand_out_model()
@@ -55,9 +58,21 @@ def main() -> int:
         answer = predict(deadline)
         expected = [2 * value for row in ROWS for value in row]
         print(f"predicted {answer}, expected {expected}", flush=True)
-        return 0 if answer == expected else 1
     finally:
         remove(ensembles)
+    check_webhook()
+    return 0 if answer == expected else 1
+
+
+def check_webhook() -> None:
+    """Exit with the cause if the chart has installed the eviction webhook, and it does not work."""
+    selector = os.environ.get("OPERATOR_SELECTOR")
+    if selector is None:
+        return
+    problem = find_webhook_problem(os.environ["OPERATOR_NAMESPACE"], selector, WEBHOOK_SECONDS)
+    if problem is not None:
+        sys.exit(f"the eviction webhook does not work, so a drain may leave a gap: {problem}")
+    print("the API server reaches the eviction webhook", flush=True)
 
 
 class Server(http.server.ThreadingHTTPServer):

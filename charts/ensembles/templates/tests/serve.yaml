@@ -1,6 +1,7 @@
 {{- $name := printf "%s-test" (include "ensembles.fullname" .) }}
 {{- $model := .Files.Get "files/test/double.onnx" }}
 {{- $target := .Values.watchNamespaces | default list | first | default .Release.Namespace }}
+{{- $hasWebhook := include "ensembles.hasEvictionWebhook" . | eq "true" }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -9,25 +10,34 @@ metadata:
   labels: {{- include "ensembles.labels" . | nindent 4 }}
   {{- include "ensembles.hook" "-5" }}
 automountServiceAccountToken: false
+{{- range $hasWebhook | ternary .Release.Namespace $target | list $target | uniq }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}
-  namespace: {{ $target | quote }}
-  labels: {{- include "ensembles.labels" . | nindent 4 }}
+  namespace: {{ . | quote }}
+  labels: {{- include "ensembles.labels" $ | nindent 4 }}
   {{- include "ensembles.hook" "-5" }}
 rules:
+  {{- if eq . $target }}
   - apiGroups: [ensembles.dev]
     resources: [inferenceensembles]
     verbs: [create, get, delete]
+  {{- end }}
+  {{- if and $hasWebhook (eq . $.Release.Namespace) }}
+  # The leader reports the state of the webhook on its pod.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}
-  namespace: {{ $target | quote }}
-  labels: {{- include "ensembles.labels" . | nindent 4 }}
+  namespace: {{ . | quote }}
+  labels: {{- include "ensembles.labels" $ | nindent 4 }}
   {{- include "ensembles.hook" "-5" }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
@@ -36,7 +46,8 @@ roleRef:
 subjects:
   - kind: ServiceAccount
     name: {{ $name }}
-    namespace: {{ .Release.Namespace }}
+    namespace: {{ $.Release.Namespace }}
+{{- end }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -48,6 +59,8 @@ metadata:
 data:
   serve.py: |
     {{- .Files.Get "files/test/serve.py" | nindent 4 }}
+  webhook.py: |
+    {{- .Files.Get "files/test/webhook.py" | nindent 4 }}
 binaryData:
   double.onnx: {{ $model | b64enc }}
 ---
@@ -103,6 +116,12 @@ spec:
           value: http://{{ $name }}.{{ .Release.Namespace }}.svc:8080/double.onnx
         - name: MODEL_SHA256
           value: {{ sha256sum $model }}
+        {{- if $hasWebhook }}
+        - name: OPERATOR_NAMESPACE
+          value: {{ .Release.Namespace | quote }}
+        - name: OPERATOR_SELECTOR
+          value: app.kubernetes.io/name=ensemble-operator,app.kubernetes.io/instance={{ .Release.Name }}
+        {{- end }}
       resources:
         requests: {cpu: 50m, memory: 128Mi}
         limits: {memory: 256Mi}

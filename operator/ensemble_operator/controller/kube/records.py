@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import re
+import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -21,7 +22,7 @@ from ensemble_operator.api.runtime_upgrades import ATTEMPT_ANNOTATION
 from ensemble_operator.api.status import COMMAND_ANNOTATION
 from ensemble_operator.controller.kube import resources
 from ensemble_operator.controller.kube.resources import ENSEMBLES, Resource
-from ensemble_operator.inventory.constraints import parse_volume
+from ensemble_operator.inventory.constraints import parse_volume, select_node_rules
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import parse_node
 from ensemble_operator.inventory.pools import get_pool_name
@@ -38,6 +39,7 @@ from ensemble_operator.inventory.usage import (
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.labels import COMPONENT, MANAGER
 from ensemble_operator.manifests.objects import hash_json
+from ensemble_operator.manifests.pod import is_protected
 from ensemble_operator.manifests.resource_limits import parse_limit_range, parse_quota
 from ensemble_operator.manifests.revision import (
     FAILURE_ANNOTATION,
@@ -253,6 +255,10 @@ class ManagedPod:
     """Whether one of its containers waits for the kubelet's next attempt to pull, create or restart it."""
     quota_usage: Mapping[str, int] = field(default_factory=dict)
     """See `compute_quota_usage`."""
+    is_protected: bool = False
+    """Whether an annotation forbids moving it. A user or a policy may have added that to the pod itself."""
+    node_rules: str = ""
+    """The result of `select_node_rules` in JSON. Most pods share one string."""
 
     def compute_age(self, now: datetime) -> float:
         """Return the seconds since it was created."""
@@ -473,12 +479,13 @@ def _parse_managed_pod(body: Body, *, unhealthy: bool) -> ManagedPod:
     containers = [*before, *(status.get("containerStatuses") or ())]
     runtime: Body = next((c for c in body["spec"].get("containers") or () if c["name"] == CONTAINER), {})
     claims = body["spec"].get("resourceClaims") or ()
+    annotations = meta.get("annotations") or {}
     return ManagedPod(
         uid=meta["uid"],
         created=meta["creationTimestamp"],
         owner=_owner_uid(meta),
         labels=dict(meta.get("labels") or {}),
-        annotations={k: v for k, v in (meta.get("annotations") or {}).items() if k.startswith("ensembles.dev/")},
+        annotations={k: v for k, v in annotations.items() if k.startswith("ensembles.dev/")},
         node=body["spec"].get("nodeName") or "",
         address=status.get("podIP") or "",
         phase=status.get("phase") or "Pending",
@@ -498,6 +505,8 @@ def _parse_managed_pod(body: Body, *, unhealthy: bool) -> ManagedPod:
         device_failures=_count_device_failures(containers),
         is_backing_off=any(map(_is_backing_off, containers)),
         quota_usage=compute_quota_usage(body["spec"]),
+        node_rules=sys.intern(to_canonical_json(select_node_rules(body["spec"]))),
+        is_protected=is_protected(annotations),
         has_claim_template=any(claim.get("resourceClaimTemplateName") == meta["name"] for claim in claims),
         model_evicted=any(
             _last_termination(container).get("exitCode") == ModelEvictedError.exit_code for container in containers

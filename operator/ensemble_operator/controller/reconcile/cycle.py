@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any
 
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.decision import ClusterState, Nomination, ObjectKey
+from ensemble_operator.controller.decision import ClusterState, EnsembleParser, Nomination, ObjectKey
 from ensemble_operator.controller.kube import resources
 from ensemble_operator.controller.kube.cache import namespace_pod_settings
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, PodRecord
@@ -71,10 +71,11 @@ class CycleRunner:
         self._started = -math.inf
         """When the last cycle began, on the monotonic clock."""
         self._is_first = True
-        self.ensembles = EnsembleSyncer(context, memory)
+        parser = EnsembleParser()
+        self.ensembles = EnsembleSyncer(context, memory, parser)
         self._inventory = InventoryStore(context)
         self._new_nodes = NewNodeReader(context)
-        self._admission = AdmissionProber(context, scope)
+        self._admission = AdmissionProber(context, scope, parser)
         self._warnings = PodWarnings(context)
         self._profiling_errors = ProfilingErrors()
         self._profiling = ProfilingManager()
@@ -105,6 +106,7 @@ class CycleRunner:
         with context.metrics.planning.time():
             result = await self._worker.decide(state, context.settings.plan_seconds)
         beat()
+        self._memory.spot_nodes = result.overview.spot_nodes
         decisions = self._claims.with_errors(self._profiling.with_errors(result.ensembles))
         decisions = self._profiling_errors.add_to(decisions, state, self._warnings, time.monotonic())
         snapshots = take_snapshots(context, self._memory, state, decisions, self._scope.contested, self._warnings)
@@ -195,7 +197,7 @@ class CycleRunner:
             peak_rates=memory.list_peak_rates(now),
             pool_shapes=self._inventory.read_pool_shapes(),
             admissions=self._admission.list_results(),
-            default_tolerations=self._context.pod_settings.defaults.tolerations,
+            defaults=self._context.pod_settings.defaults,
         )
 
     async def _run_preemptions(self, snapshots: list[EnsembleSnapshot], budget: DeletionBudget) -> None:

@@ -6,11 +6,13 @@ import logging
 import math
 import time
 from collections.abc import Iterable
+from dataclasses import replace
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.remedies import is_quota_error
 from ensemble_operator.controller.applier import ApplyResult, ChangeApplier
 from ensemble_operator.controller.decision import Decision, EnsembleParser, InvalidSpec
+from ensemble_operator.controller.evictions import must_leave_at_once
 from ensemble_operator.controller.kube.cache import namespace_pod_settings
 from ensemble_operator.controller.kube.client import FORBIDDEN, KubeError
 from ensemble_operator.controller.kube.records import EnsembleRecord
@@ -18,6 +20,7 @@ from ensemble_operator.controller.kube.resources import PODS
 from ensemble_operator.controller.reconcile.context import Context, run_bounded
 from ensemble_operator.controller.reconcile.memory import EnsembleSnapshot, Memory
 from ensemble_operator.controller.rollout.diff import Changes, compute_changes
+from ensemble_operator.controller.rollout.disruption import HoldLimits
 from ensemble_operator.controller.rollout.progress import has_ready_head
 from ensemble_operator.controller.rollout.strategy import DeletionBudget
 from ensemble_operator.controller.scheduler.symptoms import diagnose_overdue
@@ -35,10 +38,10 @@ _PROFILING_REVISION = PodRevision("")
 class EnsembleSyncer:
     """Makes the objects and the status of each ensemble follow its decision."""
 
-    def __init__(self, context: Context, memory: Memory) -> None:
+    def __init__(self, context: Context, memory: Memory, parser: EnsembleParser) -> None:
         self._context = context
         self._memory = memory
-        self._parsed = EnsembleParser()
+        self._parsed = parser
         self.applier = ChangeApplier(
             context.writer, context.cache, context.trigger, lambda: context.metrics.errors.labels("ensemble").inc()
         )
@@ -100,9 +103,11 @@ class EnsembleSyncer:
             self.get_effective_ensemble(record, snapshot.decision) if snapshot.decision.has_effective_spec else None
         )
         settings = namespace_pod_settings(record.namespace, self._context.pod_settings, self._context.cache)
-        changes = compute_changes(record, ensemble, snapshot.decision, snapshot.existing, settings, self._context.now())
-        progress_due = math.inf if changes.due is None else time.monotonic() + changes.due
         deadline = ensemble.spec.rollout.progress_timeout_seconds if ensemble else 0
+        hold_limits = self._compute_hold_limits(snapshot, deadline)
+        now = self._context.now()
+        changes = compute_changes(record, ensemble, snapshot.decision, snapshot.existing, settings, now, hold_limits)
+        progress_due = math.inf if changes.due is None else time.monotonic() + changes.due
         state.updating_pods = [(snapshot.existing.pods[name], deadline) for name in changes.update.polled]
         self._memory.evictions.hold(snapshot.decision.placement.evicted_pods, deadline if changes.evacuating else 0)
         self._record_stuck_pods(snapshot, changes)
@@ -139,6 +144,21 @@ class EnsembleSyncer:
         is_settled = result.is_complete and not has_applied and not snapshot.existing.edited
         state.reconciled = snapshot if is_settled else None
         state.due = min(progress_due, result.retry_at, status_due)
+
+    def _compute_hold_limits(self, snapshot: EnsembleSnapshot, deadline: float) -> HoldLimits:
+        """Return the limits of a hold. The budget selects all pods, so it joins in only while each of them may wait."""
+        settings = self._context.settings
+        limits = HoldLimits(settings.max_eviction_hold_seconds)
+        if not (settings.eviction_webhook and settings.has_standby):
+            return limits
+        placement = snapshot.decision.placement
+        pods = snapshot.existing.pods.values()
+        for pod in pods:
+            is_leaving = pod.uid in placement.evicted_pods or pod.node in placement.draining_nodes
+            if is_leaving and pod.is_available and must_leave_at_once(pod, pods, self._memory.spot_nodes):
+                return limits
+        seconds = self._memory.evictions.compute_seconds_left(placement.evicted_pods, deadline, time.monotonic())
+        return replace(limits, budget_seconds=seconds)
 
     def _record_stuck_pods(self, snapshot: EnsembleSnapshot, changes: Changes) -> None:
         """Pass the pods that stay terminating on to the scheduler's next cycle."""

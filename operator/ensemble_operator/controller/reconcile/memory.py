@@ -88,10 +88,10 @@ class Memory:
     """The results of earlier cycles and of polling. The pollers replace their part at any time, also during a cycle."""
 
     faults: NodeFaults
+    evictions: EvictionRequests
     rejected_surges: Backoff[tuple[str, int]] = field(default_factory=lambda: Backoff(*_SURGE_BACKOFF_SECONDS))
     """By ensemble UID and generation, so that the rejection of one change does not cost the next its surge."""
     slow_replicas: SlowReplicas = field(default_factory=SlowReplicas)
-    evictions: EvictionRequests = field(default_factory=EvictionRequests)
     ensembles: defaultdict[str, EnsembleProgress] = field(default_factory=lambda: defaultdict(EnsembleProgress))
     """By UID."""
     scaling: Mapping[str, ScalingReport] = field(default_factory=dict)
@@ -100,6 +100,7 @@ class Memory:
     """The reports of the pods that in-place updates wait for, by UID."""
     prices: Mapping[str, NodePrices] = field(default_factory=dict)
     """See `ClusterOverview.prices`."""
+    spot_nodes: frozenset[str] = frozenset()
 
     def record_loads(self, uid: str, loads: Sequence[PodLoad], now: float) -> bool:
         """Record what an ensemble's head pods have served since their last poll. Return whether a cycle is needed."""

@@ -38,6 +38,7 @@ def take_snapshots(
     for _, spec_revision in sorted(context.cache.all(REVISIONS).items()):
         history[spec_revision.owner].append(spec_revision)
 
+    victims = _list_victim_ensembles(state, decisions)
     snapshots = []
     for key, record in sorted(context.cache.all(ENSEMBLES).items()):
         decision = decisions.get(key)
@@ -48,6 +49,8 @@ def take_snapshots(
         own_pods = pods[record.namespace, uid, labels.SERVING]
         if evicted := state.evicted_pods.intersection(pod.uid for pod in own_pods.values()):
             decision = replace(decision, placement=replace(decision.placement, evicted_pods=evicted))
+        if "/".join(key) in victims:
+            decision = replace(decision, placement=replace(decision.placement, is_victim=True))
         existing = ObservedObjects(
             pods=own_pods,
             children=children[uid],
@@ -61,6 +64,16 @@ def take_snapshots(
         scaling = memory.scaling.get(uid, _NO_SCALING)
         snapshots.append(EnsembleSnapshot(record, decision, existing, progress.stats, contested, scaling))
     return snapshots
+
+
+def _list_victim_ensembles(state: ClusterState, decisions: Mapping[ObjectKey, Decision]) -> set[str]:
+    """Return the ensembles whose pods a preemption evicts now, or again after its backoff, as namespace/name."""
+    # The API server rejects evictions until it has processed a changed budget, so the change must outlast a backoff.
+    victims = {victim for _, victim in state.preemption_failures}
+    for decision in decisions.values():
+        if nomination := decision.shortage.nomination:
+            victims.update(victim.ensemble for victim in nomination.victims if victim.evict)
+    return victims
 
 
 def _group_pods(

@@ -45,6 +45,7 @@ class AdoptedPod:
     """The files that its sidecars download, each with its Secret."""
     cannot_pull: bool = False
     is_head: bool = True
+    is_protected: bool = False
 
     @property
     def is_available(self) -> bool:
@@ -78,6 +79,7 @@ def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
             download_secrets=labels.parse_download_secrets(pod.annotations),
             cannot_pull=pod.cannot_pull,
             is_head=pod.is_head,
+            is_protected=pod.is_protected,
             transform=labels.parse_transform_cores(pod.annotations),
         )
     except ValueError:

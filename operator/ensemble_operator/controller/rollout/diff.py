@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -36,9 +37,10 @@ from ensemble_operator.controller.rollout.budget import (
     find_waiting_since,
 )
 from ensemble_operator.controller.rollout.disruption import (
+    HoldLimits,
     build_budget,
+    build_victim_budget,
     find_evacuation_deadline,
-    list_scheduling_deadlines,
 )
 from ensemble_operator.controller.rollout.history import (
     HistoryUpdate,
@@ -81,7 +83,6 @@ from ensemble_operator.manifests.replica import build_replica_objects, spans_nod
 from ensemble_operator.manifests.resources import split_plan_by_pod
 from ensemble_operator.manifests.revision import RUNTIME_ANNOTATION, PodRevision, hash_replica, hash_spec_revision
 from ensemble_operator.manifests.services import (
-    build_disruption_budget,
     build_network_policies,
     build_service,
     build_shard_network_policy,
@@ -97,6 +98,7 @@ ChildKey = tuple[Resource, str]
 """Resource and name."""
 _Render = Callable[[DesiredPodSet], list[Object]]
 _MAX_COLLISIONS = 16
+_NO_HOLD_LIMITS = HoldLimits()
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,19 +171,23 @@ def compute_changes(
     existing: ObservedObjects,
     settings: PodSettings,
     now: datetime,
+    hold_limits: HoldLimits = _NO_HOLD_LIMITS,
 ) -> Changes:
     """Return the next changes that move an ensemble's objects towards the decision.
 
     `ensemble` has the effective spec, and is None if the spec is invalid.
     """
     owner = Owner(record.name, record.namespace, record.uid)
+    settings = replace(settings, defaults=settings.defaults.with_metadata(record.common_metadata))
     runtimes = None
     if ensemble is None:
-        changes = replace(_fit_budget_to_pods(owner, existing), traffic=keep_an_endpoint(existing.pods))
+        stated_replicas = json.loads(record.document).get("replicas", 1)  # the API server has validated this field
+        changes = _keep_budget(owner, stated_replicas, decision, existing)
+        changes = replace(changes, traffic=keep_an_endpoint(existing.pods))
     else:
         runtimes = select_runtimes(ensemble.spec, decision, existing, settings)
         decision = replace(decision, rollout=replace(decision.rollout, runtime=runtimes.effective))
-        changes = _compute_object_changes(record, ensemble, decision, existing, settings, now)
+        changes = _compute_object_changes(record, ensemble, decision, existing, settings, now, hold_limits)
     renderable = ensemble if changes.problem is None else None
     update = next_update_step(
         record, renderable, decision, existing.pods, existing.reports, existing.spec_revisions, now
@@ -222,6 +228,7 @@ def _compute_object_changes(
     existing: ObservedObjects,
     settings: PodSettings,
     now: datetime,
+    hold_limits: HoldLimits,
 ) -> Changes:
     """Return the objects to create, replace and delete for the effective spec."""
     owner, rollout = Owner.of(ensemble, record.uid), ensemble.spec.rollout
@@ -231,7 +238,7 @@ def _compute_object_changes(
     running = [to_running_pod(name, pod, decision, stuck=name in stuck) for name, pod in existing.pods.items()]
     if decision.outcome is Outcome.FREEZE:
         due = _earliest(*terminating.values())
-        return replace(_keep_serving(owner, ensemble, existing, running), stuck=stuck, due=due)
+        return replace(_keep_serving(owner, ensemble, decision, existing, running), stuck=stuck, due=due)
     plans = decision.placement.plans if decision.wants_pods else {}
     wanted = desired_pod_sets(ensemble, decision, existing.pods, stuck)
     pending = desired_pod_sets(ensemble, decision, existing.pods, stuck, decision.placement.pending)
@@ -260,7 +267,8 @@ def _compute_object_changes(
     except EnsembleError as error:
         # Waiting cannot help, and no lost pod is replaced until the change is rolled back.
         history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, Progress(late=str(error)))
-        return replace(_keep_serving(owner, ensemble, existing, running), problem=str(error), history=history)
+        changes = _keep_serving(owner, ensemble, decision, existing, running)
+        return replace(changes, problem=str(error), history=history)
     if preflight.waits_for is not None:
         removals = tuple(removal for removal in removals if removal.pod not in last_pods)
     if present is not None and not proven:
@@ -269,7 +277,8 @@ def _compute_object_changes(
         )
     history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, progress)
 
-    patience = find_evacuation_deadline(wanted, running, existing.pods, step, timeout, now)
+    patience = find_evacuation_deadline(wanted, running, existing.pods, step, timeout, hold_limits, now)
+    budget_hold = hold_limits.limit_budget_hold(patience)
     # A single replica switches as soon as its new pod is ready, so that pod need not be held back.
     may_mix = step.mixed or (len(wanted) == 1 and limits.mix_revisions is not False)
     exclusive = choose_exclusive_revision(existing.pods, step.serving, may_mix=may_mix)
@@ -278,10 +287,9 @@ def _compute_object_changes(
     serving = _find_served_ports(serving, decision, step, existing)
     children = [body for body in replica_objects if body["kind"] != "Pod"]
     children += preflight.dependencies
-    unscheduled = list_scheduling_deadlines(existing.pods.values(), timeout, now)
     if decision.wants_pods and decision.rollout.pod_revision is not None:
         children.append(build_service(owner, serving, ensemble.spec.service))
-        budget = build_budget(owner, ensemble.spec.replicas, decision.placement.pending, wanted, running, unscheduled)
+        budget = _choose_budget(owner, ensemble.spec.replicas, decision, wanted, running, is_holding=budget_hold > 0)
         children += filter(None, [budget])
     children += _build_network_objects(owner, plans.values(), existing, settings)
     # The operator cannot read Secrets, so it tries to create the token with every new pod and never updates it.
@@ -305,7 +313,7 @@ def _compute_object_changes(
         stuck=stuck,
         evacuating=patience is not None,
         due=_earliest(
-            progress.due, patience, preflight.due, *terminating.values(), *surges.waiting.values(), *unscheduled
+            progress.due, patience, budget_hold, preflight.due, *terminating.values(), *surges.waiting.values()
         ),
     )
 
@@ -482,10 +490,14 @@ def _rename_for_pod(ensemble: str, body: Object, pod: ManagedPod) -> Object:
 
 
 def _keep_serving(
-    owner: Owner, ensemble: InferenceEnsemble, existing: ObservedObjects, running: Sequence[RunningPod]
+    owner: Owner,
+    ensemble: InferenceEnsemble,
+    decision: Decision,
+    existing: ObservedObjects,
+    running: Sequence[RunningPod],
 ) -> Changes:
     """Return the changes for an ensemble whose pods cannot be replaced at present: only repairs of other objects."""
-    changes = _fit_budget_to_pods(owner, existing)
+    changes = _keep_budget(owner, ensemble.spec.replicas, decision, existing)
     heads = [pod for pod in _list_live_pods(existing) if pod.is_head]
     damaged = []
     if heads and _is_damaged((SERVICES, owner.name), existing):
@@ -519,10 +531,25 @@ def _add_gpu_conflicts(
     return pods
 
 
-def _fit_budget_to_pods(owner: Owner, existing: ObservedObjects) -> Changes:
-    """Return the changes to the budget of an ensemble whose pods cannot be replaced, so that it waits for none."""
-    scheduled = [pod for pod in _list_live_pods(existing) if pod.node]
-    budget = build_disruption_budget(owner, len({pod.replica for pod in scheduled}), len(scheduled))
+def _choose_budget(
+    owner: Owner,
+    replicas: int,
+    decision: Decision,
+    wanted: Sequence[DesiredPodSet],
+    running: Sequence[RunningPod],
+    *,
+    is_holding: bool = False,
+) -> Object | None:
+    if decision.placement.is_victim:
+        return build_victim_budget(owner, running)
+    return build_budget(owner, replicas, wanted, running, is_holding=is_holding)
+
+
+def _keep_budget(owner: Owner, replicas: int, decision: Decision, existing: ObservedObjects) -> Changes:
+    """Return the changes to the budget of an ensemble whose pods cannot be replaced."""
+    live = {name: pod for name, pod in existing.pods.items() if not pod.deleting}
+    running = [to_running_pod(name, pod, decision, stuck=False) for name, pod in live.items()]
+    budget = _choose_budget(owner, replicas, decision, (), running) if running else None
     if budget is not None:
         return Changes(apply=tuple(_select_changed([budget], existing)))
     key = (BUDGETS, owner.name)

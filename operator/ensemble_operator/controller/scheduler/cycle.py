@@ -602,7 +602,8 @@ class _SchedulingCycle:
             pod_slots=frozenset((d.node, d.name) for pod in pods for d in pod.devices),
         )
         problem = assign_transform_cores(demand, problem, max_devices, self._inventory.nodes, pods)
-        movable = find_movable_replicas(spec, pods, self._capacity.nodes)
+        common = self._cluster.state.defaults.with_metadata(demand.record.common_metadata)
+        movable = find_movable_replicas(spec, common.annotations or {}, pods, self._capacity.nodes)
         compute_memory = partial(self._cache.get_host_memory, demand)
         return build_request(demand, problem, rank, holdings, movable, compute_memory, max_devices)
 
@@ -904,7 +905,7 @@ class _SchedulingCycle:
         constraints = replace(
             constraints,
             gpu_images=list_usable_builds(spec.placement, self._scheduler.gpu_images),
-            tolerations=constraints.tolerations + self._cluster.state.default_tolerations,
+            tolerations=constraints.tolerations + self._cluster.state.defaults.tolerations,
         )
         if admission := self._cluster.state.admissions.get((uid, make_admission_key(spec))):
             constraints = replace(constraints, admission=admission)
@@ -926,7 +927,8 @@ class _SchedulingCycle:
                     tally[device.type, "free"] += 1
         needs_cycle = self._needs_cycle or any(decision.scaling.is_sizing for decision in self._decisions.values())
         prices = compute_node_prices(self._inventory.nodes)
-        return ClusterOverview(dict(tally), self._cache.pool_shapes, needs_cycle, prices)
+        spot_nodes = frozenset(node.name for node in self._inventory.nodes if node.spot)
+        return ClusterOverview(dict(tally), self._cache.pool_shapes, needs_cycle, prices, spot_nodes)
 
 
 def _is_update(selection: Selection, history: Iterable[SpecRevisionRecord]) -> bool:

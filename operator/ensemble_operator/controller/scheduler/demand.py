@@ -40,7 +40,7 @@ from ensemble_operator.inventory.pools import get_pod_group
 from ensemble_operator.inventory.unpinned import is_unscheduled
 from ensemble_operator.manifests.download_sidecar import compute_download_requests, select_download_secrets
 from ensemble_operator.manifests.fusion import has_single_gpu_process
-from ensemble_operator.manifests.pod import SAFE_TO_EVICT
+from ensemble_operator.manifests.pod import SAFE_TO_EVICT, is_protected
 from ensemble_operator.manifests.prediction_log import compute_uploader_requests, compute_writer_bytes
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, compute_extra_gateway_millis
 from ensemble_operator.manifests.revision import PodRevision, SpecRevision
@@ -48,7 +48,6 @@ from ensemble_operator.planner import Problem, TransformStage
 from ensemble_runtime.config import DeviceKind
 
 _MAX_ATTEMPTS = 3
-_DO_NOT_DISRUPT = "karpenter.sh/do-not-disrupt"
 
 
 def find_scheduled_replicas(pods: Iterable[AdoptedPod], pod_revision: PodRevision) -> frozenset[int]:
@@ -248,17 +247,20 @@ class MovableReplicas:
     """Those on an autoscaler's nodes, or marked as safe to evict."""
 
 
-def find_movable_replicas(spec: EnsembleSpec, pods: Iterable[AdoptedPod], nodes: Mapping[str, Node]) -> MovableReplicas:
-    """Return the replicas that are available, and whose spec allows a move."""
-    notes, rollout = spec.placement.annotations, spec.rollout
-    forbidden = notes.get(SAFE_TO_EVICT) == "false" or notes.get(_DO_NOT_DISRUPT) == "true"
-    if forbidden or rollout.replan is not Replan.WHEN_FREE or rollout.strategy is not Strategy.ROLLING_UPDATE:
+def find_movable_replicas(
+    spec: EnsembleSpec, common_annotations: Mapping[str, str], pods: Sequence[AdoptedPod], nodes: Mapping[str, Node]
+) -> MovableReplicas:
+    """Return the replicas that are available, and that neither the spec nor an annotation keeps from moving."""
+    annotations = {**common_annotations, **spec.placement.annotations}
+    can_move = spec.rollout.replan is Replan.WHEN_FREE and spec.rollout.strategy is Strategy.ROLLING_UPDATE
+    if is_protected(annotations) or not can_move:
         return MovableReplicas()
-    anywhere = notes.get(SAFE_TO_EVICT) == "true"
+    anywhere = annotations.get(SAFE_TO_EVICT) == "true"
+    protected = {pod.replica for pod in pods if pod.is_protected}
     movable = []
     removable = []
     for pod in pods:
-        if pod.is_available:
+        if pod.is_available and pod.replica not in protected:
             movable.append(pod.replica)
             if anywhere or _is_on_removable_nodes(pod, nodes):
                 removable.append(pod.replica)

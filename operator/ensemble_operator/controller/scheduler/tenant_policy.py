@@ -1,4 +1,4 @@
-"""Checks a spec against what the administrator allows its author: code, variables, mount paths and Secrets.
+"""Checks a spec against what the administrator allows its author: code, variables, mounts, Secrets and CSI drivers.
 
 These are allow lists, because too many variables and paths make the loader, Python or some library run code.
 """
@@ -26,7 +26,7 @@ _ALLOWED_FOLDERS = ("/data", "/mnt")
 
 @dataclass(frozen=True, slots=True)
 class TenantPolicy:
-    """The administrator's limits. In the name of a namespace, variable, Secret or claim, `*` matches any text."""
+    """The administrator's limits. In every name but that of a folder, `*` matches any text."""
 
     custom_code_namespaces: tuple[str, ...] = ()
     allow_pickle: bool = True
@@ -38,6 +38,7 @@ class TenantPolicy:
     secret_namespaces: tuple[str, ...] = ()
     """The namespaces whose ensembles may use any of their Secrets."""
     writable_claims: tuple[str, ...] = ()
+    csi_drivers: tuple[str, ...] = ()
 
     @classmethod
     def from_settings(cls, settings: Settings) -> TenantPolicy:
@@ -51,11 +52,16 @@ class TenantPolicy:
             secrets=split_list(settings.placement_secrets),
             secret_namespaces=split_list(settings.placement_secret_namespaces),
             writable_claims=split_list(settings.placement_writable_claims),
+            csi_drivers=split_list(settings.placement_csi_drivers),
         )
 
     def find_violation(self, namespace: str, spec: EnsembleSpec) -> Blocker | None:
         """Return why a spec may get no pods in a namespace, or None if it is allowed."""
-        messages = [*self._check_secrets(namespace, spec), *self._check_claims(spec.placement)]
+        messages = [
+            *self._check_csi_drivers(spec.placement),
+            *self._check_secrets(namespace, spec),
+            *self._check_claims(spec.placement),
+        ]
         # An author who may choose the image can already set any variable and add any file.
         if not _is_listed(namespace, self.custom_code_namespaces):
             fields = spec.custom_code_fields + (() if self.allow_pickle else spec.pickle_fields)
@@ -87,6 +93,12 @@ class TenantPolicy:
                 field = f"volumes[{i}].persistentVolumeClaim, with `readOnly: false`"
                 yield f"{field}: {_explain_unlisted(claim.claim_name, 'writableClaims')}"
 
+    def _check_csi_drivers(self, placement: Placement) -> Iterator[str]:
+        """A driver runs with its own privileges, and the author chooses its attributes."""
+        for i, volume in enumerate(placement.volumes or ()):
+            if volume.csi is not None and not _is_listed(volume.csi.driver, self.csi_drivers):
+                yield f"volumes[{i}].csi.driver: {_explain_unlisted(volume.csi.driver, 'csiDrivers')}"
+
     def _check_secrets(self, namespace: str, spec: EnsembleSpec) -> Iterator[str]:
         for field, secret in _list_secrets(spec.placement):
             if secret in _list_storage_secrets(spec):
@@ -97,13 +109,15 @@ class TenantPolicy:
 
 
 def _list_secrets(placement: Placement) -> Iterator[tuple[str, str]]:
-    """Yield the field and the name of each Secret that the placement gives to the models' container."""
+    """Yield the field and the name of each Secret that the placement gives to the models' container or its volumes."""
     for i, variable in enumerate(placement.env or ()):
         if variable.value_from and variable.value_from.secret_key_ref:
             yield f"env[{i}].valueFrom.secretKeyRef.name", variable.value_from.secret_key_ref.name
     for i, volume in enumerate(placement.volumes or ()):
         if volume.secret:
             yield f"volumes[{i}].secret.secretName", volume.secret.secret_name
+        if volume.csi and volume.csi.node_publish_secret_ref:
+            yield f"volumes[{i}].csi.nodePublishSecretRef.name", volume.csi.node_publish_secret_ref.name
 
 
 def _list_storage_secrets(spec: EnsembleSpec) -> set[str | None]:

@@ -79,13 +79,13 @@ def _is_mounted(path: str | None, mounts: Sequence[str]) -> bool:
 
 
 def _list_writable_mounts(placement: Placement) -> tuple[list[str], list[str]]:
-    """Return the paths of the writable claims, and those of the emptyDirs."""
+    """Return the paths of the writable claims and CSI volumes, and those of the emptyDirs."""
     volumes = {volume.name: volume for volume in placement.volumes or ()}
     claims, scratch = [], []
     for mount in placement.volume_mounts or ():
         if mount.read_only:
             continue
-        claim = volumes[mount.name].persistent_volume_claim
+        claim = volumes[mount.name].persistent_volume_claim or volumes[mount.name].csi
         if claim is not None and claim.is_writable:
             claims.append(mount.mount_path)
         elif volumes[mount.name].empty_dir is not None:

@@ -1,13 +1,16 @@
 """Plans respect the node selectors, the node affinity and the tolerations that admission adds to pods."""
 
 import asyncio
+import json
 
 import pytest
 
 from ensemble_operator.controller.kube.client import KubeError
 from ensemble_operator.controller.reconcile import admission
+from ensemble_operator.manifests.labels import parse_devices
 from support.fleet.hardware import A100, SMALL
 from support.fleet.nodes import count_gpus
+from support.simulated_cluster import get_image
 
 OURS = {"group": "ours"}
 IN_OUR_GROUP = {"key": "group", "operator": "In", "values": ["ours"]}
@@ -153,3 +156,75 @@ def test_dry_run_that_fails_or_hangs_delays_no_pod(fleet, monkeypatch, hangs):
     fleet.run(25)
 
     assert fleet.list_endpoints("model")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    "gpu_rule", [lambda _: {"nodeSelector": OURS}, require_our_group], ids=["selector", "affinity"]
+)
+def test_update_within_a_full_quota_stays_on_the_admitted_nodes(fleet, gpu_rule, restarts):
+    add_nodes(fleet)
+    fleet.add_node("ours-too", A100, labels=OURS)
+    mutate_pods(fleet, lambda pod: gpu_rule(pod) if count_gpus(pod) else {"nodeSelector": {"group": "general"}})
+    fleet.set_quota("model", 2)
+    fleet.add_ensemble("model", replicas=2)
+    fleet.run(30)
+    if restarts:
+        fleet.restart_operator()
+
+    fleet.roll_out("model", "runtime:2")
+    fleet.run(200)
+
+    assert [get_image(pod) for pod in fleet.list_endpoints("model")] == ["runtime:2"] * 2
+    planned = {
+        parse_devices(pod["metadata"]["annotations"])[0].node for pod in filter(count_gpus, fleet.api.created_pods)
+    }
+    assert planned == {"ours", "ours-too"}
+
+
+def test_quota_that_rejects_every_dry_run_with_a_gpu_excludes_no_node(fleet):
+    """A quota for MIG instances alone does so."""
+    fleet.add_node("gpu", A100)
+    mutate_pods(fleet, lambda pod: {} if count_gpus(pod) else {"nodeSelector": {"group": "general"}})
+
+    def reject_whole_gpu(pod):
+        if pod["metadata"]["name"].endswith("-admission") and count_gpus(pod):
+            raise KubeError("exceeded quota: mig-only", 403)
+
+    fleet.api.admit_pod = reject_whole_gpu
+    fleet.add_ensemble("model")
+    fleet.run(30)
+
+    assert fleet.list_serving_nodes("model") == ["gpu"]
+
+
+def test_selector_of_an_earlier_spec_is_not_taken_for_that_of_admission(fleet):
+    add_nodes(fleet)
+    fleet.set_quota("model", 1)
+    fleet.add_ensemble("model", placement={"nodeSelector": {"group": "others"}})
+    fleet.run(30)
+
+    fleet.add_node("new", A100, labels={"pool": "new"})
+    fleet.edit("model", placement={"nodeSelector": {"group": None, "pool": "new"}})
+    fleet.run(10)
+
+    message = fleet.get_condition("model", "Planned")["message"]
+    assert "quota" in message and "NotAdmitted" not in message
+
+
+@pytest.mark.parametrize(
+    ("added", "defaults", "count"),
+    [({}, {}, 0), ({"nodeSelector": OURS}, {}, 2), ({}, {"gpuRuntimeClassName": "nvidia"}, 2)],
+    ids=["nothing added", "selector", "new default"],
+)
+def test_restart_repeats_the_dry_runs_only_if_a_running_pod_leaves_doubt(fleet, added, defaults, count):
+    add_nodes(fleet)
+    dry_runs = mutate_pods(fleet, lambda _: added)
+    fleet.add_ensemble("model")
+    fleet.run(30)
+    dry_runs.clear()
+
+    fleet.restart_operator(ensemble_defaults=json.dumps(defaults))
+    fleet.run(30)
+
+    assert len(dry_runs) == count

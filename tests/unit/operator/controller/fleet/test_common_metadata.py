@@ -5,9 +5,12 @@ import json
 import pytest
 
 from ensemble_operator.controller.kube.client import KubeError
-from support.fleet.hardware import A100
+from ensemble_operator.manifests.pod import SAFE_TO_EVICT
+from support.fleet.hardware import A100, SMALL
+from support.fleet.nodes import count_gpus
 
 TEAM = {"team": "fraud"}
+PLACES = ("placement", "commonMetadata", "ensembleDefaults")
 CHILD_KINDS = {"Pod", "ConfigMap", "Service", "PodDisruptionBudget", "ControllerRevision"}
 
 
@@ -91,3 +94,59 @@ def test_pods_get_the_default_tolerations_and_runtime_class(fleet, placement, ru
 
     assert fleet.list_endpoints("model")
     assert [pod["spec"]["runtimeClassName"] for pod in fleet.api.created_pods] == [runtime_class] * 2
+
+
+@pytest.mark.parametrize("general_class", [None, "sandbox"])
+def test_runtime_class_for_gpus_reaches_only_pods_with_gpus(fleet, general_class):
+    defaults = {"gpuRuntimeClassName": "nvidia", "runtimeClassName": general_class or ""}
+    fleet.restart_operator(ensemble_defaults=json.dumps(defaults))
+    classes = set()
+    fleet.api.admit_pod = lambda pod: classes.add((count_gpus(pod), pod["spec"].get("runtimeClassName")))
+    fleet.add_node("home", A100)
+    fleet.add_ensemble("on-gpu", profiled=())
+    fleet.add_ensemble("on-cpu", profiled=(), devices={"kinds": ["CPU"], "max": 1})
+    fleet.run(70)
+
+    assert fleet.list_endpoints("on-gpu") and fleet.list_endpoints("on-cpu")
+    assert classes == {(1, "nvidia"), (0, general_class)}
+
+
+def state_annotations(fleet, place, annotations):
+    """Put the annotations into the chart's defaults, or return the fields of a spec that has them."""
+    if place == "ensembleDefaults":
+        fleet.restart_operator(ensemble_defaults=json.dumps({"annotations": annotations}))
+    return {place: {"annotations": annotations}} if place in ("placement", "commonMetadata") else {}
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_stated_annotations_take_precedence_over_the_operators(fleet, place):
+    stated = {SAFE_TO_EVICT: "false", f"{SAFE_TO_EVICT}-local-volumes": "tmp"}
+    fleet.add_node("home")
+    fleet.add_profile("model", SMALL, "cpu-1", 50)
+    fleet.add_ensemble("model", devices={"kinds": ["CPU"], "max": 1}, **state_annotations(fleet, place, stated))
+    fleet.run(30)
+
+    (pod,) = fleet.list_endpoints("model")
+    assert stated.items() <= pod["metadata"]["annotations"].items()
+
+
+@pytest.mark.parametrize("place", [*PLACES, "pod", None])
+@pytest.mark.parametrize("protection", [{SAFE_TO_EVICT: "false"}, {"karpenter.sh/do-not-disrupt": "true"}])
+def test_consolidation_leaves_protected_pods_alone(fleet, place, protection):
+    for name in "ab":
+        fleet.add_node(name, A100, 1, labels={"karpenter.sh/nodepool": "gpus"})
+        fleet.add_ensemble(name)
+    fleet.run(30)
+    for name in "ab":
+        fleet.edit(name, **state_annotations(fleet, place, protection))
+    fleet.run(200, round_seconds=10)
+    for pod in fleet.api.list_objects("Pod") if place == "pod" else ():
+        fleet.api.update(pod, {"metadata": {"annotations": protection}})
+
+    for machine in fleet.nodes.machines.values():
+        machine.count = 2
+        fleet.api.store(machine.build_node())
+    fleet.run(60)
+
+    nodes = {*fleet.list_serving_nodes("a"), *fleet.list_serving_nodes("b")}
+    assert len(nodes) == (1 if place is None else 2)

@@ -36,6 +36,7 @@ SERVING = {
     "tls": {"secretName": "tls"},
     "apiKeys": {"secretName": "keys"},
 }
+SECRETS_STORE = {"driver": "secrets-store.csi.k8s.io", "volumeAttributes": {"secretProviderClass": "vault"}}
 TAINTED = {"spec": {"taints": [{"key": "nvidia.com/gpu", "effect": "NoSchedule"}]}}
 
 
@@ -118,6 +119,7 @@ def test_all_our_variables_and_mounts_are_reserved() -> None:
         (mount("/usr/local/nvidia/lib"), {"custom_code_namespaces": ("t*",)}),
         (mount("/data", secret={"secretName": "s"}), {"secrets": ("s",)}),
         (mount("/data", persistentVolumeClaim={"claimName": "books", "readOnly": False}), {"writable_claims": ("b*",)}),
+        (mount("/mnt/keys", csi=SECRETS_STORE), {"csi_drivers": ("*.csi.k8s.io",)}),
         (set_variable("TZ", valueFrom={"secretKeyRef": {"name": "s", "key": "k"}}), {"secrets": ("s",)}),
         (set_variable("TZ", valueFrom={"secretKeyRef": {"name": "s", "key": "k"}}), {"secret_namespaces": ("te*",)}),
     ],
@@ -144,6 +146,22 @@ def test_secrets_and_code_are_allowed_separately() -> None:
     assert "secretNamespaces" in TenantPolicy(custom_code_namespaces=("team",)).find_violation("team", spec).message
     spec = adapt(mount("/data", persistentVolumeClaim={"claimName": "books", "readOnly": False})).spec
     assert "writableClaims" in TenantPolicy(custom_code_namespaces=("team",)).find_violation("team", spec).message
+
+
+def test_csi_volume_needs_its_driver_and_its_secret_allowed() -> None:
+    spec = adapt(mount("/data", csi=SECRETS_STORE | {"nodePublishSecretRef": {"name": "s"}})).spec
+    policy = TenantPolicy(custom_code_namespaces=("team",), secrets=("s",), csi_drivers=(SECRETS_STORE["driver"],))
+    assert policy.find_violation("team", spec) is None
+    assert "csi.driver" in replace(policy, csi_drivers=("other",)).find_violation("team", spec).message
+    assert "csi.nodePublishSecretRef" in replace(policy, secrets=()).find_violation("team", spec).message
+
+
+@pytest.mark.parametrize(("stated", "is_read_only"), [({}, True), ({"readOnly": False}, False)])
+def test_csi_volume_is_read_only_by_default(stated: Body, is_read_only: bool) -> None:
+    pod = build_serving_pod(mount("/data", csi=SECRETS_STORE | stated))
+    assert {"name": "user-v", "csi": SECRETS_STORE | {"readOnly": is_read_only}} in pod["volumes"]
+    (mounted,) = (entry for entry in pod["containers"][0]["volumeMounts"] if entry["name"] == "user-v")
+    assert mounted.get("readOnly", False) is is_read_only
 
 
 def test_scoring_job_gets_the_common_metadata_and_the_defaults() -> None:
