@@ -46,10 +46,14 @@ def benchmark(effort: Effort) -> Report:
         memory = peak = resident(operator)
 
         operator.program.kill()
+        server = psutil.Process(kwok.plane.apiserver.pid)
+        server_cpu = sum(server.cpu_times()[:2])
         mark, began = kwok.plane.mark(), time.monotonic()
         operator.start()
         operator.idle(3.0)
         resync = time.monotonic() - began - 3.0
+        resync_cpu = processor(operator)
+        server_cpu = sum(server.cpu_times()[:2]) - server_cpu
         peak = max(peak, resident(operator))
         memory = max(memory, peak)
         time.sleep(5)
@@ -60,6 +64,7 @@ def benchmark(effort: Effort) -> Report:
     rows = [
         ["creation, from the first apply to the last pod ready", f"{made:.0f} s", ""],
         ["full resync after a restart", f"{resync:.1f} s", verdict(resync, RESYNC_SECONDS, "s")],
+        ["CPU time until 3 s after that: operator, API server", f"{resync_cpu:.1f} s, {server_cpu:.1f} s", ""],
         ["memory, both processes", f"{memory:.0f} MiB", verdict(memory, MEMORY_MIB, "MiB")],
         ["CPU at rest", f"{100 * share:.1f} % of a core", verdict(100 * share, 100 * IDLE_SHARE, "%")],
         ["writes since the restart", told(written), verdict(written.total(), 0, "")],
