@@ -8,6 +8,7 @@ import math
 
 from ensemble_operator.controller.kube.client import KubeError
 from support.fleet.cluster import Fleet
+from support.fleet.hardware import ZONE
 from support.fleet.nodes import is_pinned
 from support.sample_objects import Body
 from support.simulated_cluster import is_available, is_live
@@ -46,6 +47,7 @@ class Deployment:
         term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"revision": self._revision}}}
         preferences = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": term}]}
         spec.setdefault("affinity", {})["podAntiAffinity"] = preferences
+        spec["topologySpreadConstraints"] = [term | {"topologyKey": ZONE}]
         self._sizes.setdefault(self._revision, 0)
         budget = {"minAvailable": replicas - 1, "selector": {"matchLabels": {"app": self._name}}}
         metadata = {"namespace": self._name, "name": self._name}

@@ -3,7 +3,8 @@
 Each step sets up obstacles, makes one change, and waits for the result. It then removes the obstacles, and undoes an
 edit that has not completed on both sides, so that the next step begins with equal specs.
 
-An eviction must do better than a Deployment's: it leaves no gap while another node has capacity, and it always ends.
+An eviction must do better than a Deployment's: it leaves no gap while another node has capacity, even if the leader
+changes. Only a budget may block it, and only where the Deployment's does.
 """
 
 from __future__ import annotations
@@ -11,15 +12,16 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from ensemble_operator.manifests.labels import parse_devices
 from support.fleet.cluster import Fleet
 from support.fleet.deployment import Deployment
-from support.fleet.hardware import A100, Model
+from support.fleet.hardware import A100, ZONE, Model
 from support.fleet.invariants import InvariantError
-from support.fleet.managed import ManagedCluster
+from support.fleet.managed import SPOT, ManagedCluster
 from support.fleet.nodes import MISTYPED_IMAGE, get_amount, is_pinned
 from support.sample_objects import Body
 from support.simulated_cluster import get_image
@@ -28,7 +30,13 @@ from support.testbed.scale_down import CLUSTER_AUTOSCALER, KARPENTER, ScaleDownR
 NAME = "model"
 PLAIN_SEEDS = frozenset({*range(7, 13), 28, 37, 52, 61, 100, 105, 435, 577})
 """These have found faults on CPU nodes without admission, and keep those histories."""
-_EVICTIONS = ("evict", "drain", "expire")
+REGRESSION_SEEDS = frozenset(
+    {224, 290, 1042, 1050, 1466, 2355, 5003, 6077, 6126, 7133, 92202, 92398, 124163, 135055, 135279, 150156}
+)
+"""These have found faults without `_add_maintenance`, and keep those histories."""
+_EVICTIONS = ("evict", "drain", "expire", "drain two", "reclaim")
+_MAINTENANCE_SECONDS = 240
+_HANDOVER_ROUNDS = 2
 _STEPS = 4
 _ROUND_SECONDS = 10
 _MAX_ROUNDS = 300
@@ -71,6 +79,9 @@ class Setting:
     spare_nodes: int = 0
     forbidden_nodes: int = 0
     """The nodes from which a selector that admission adds keeps the pods."""
+    zones: int = 0
+    is_spot: bool = False
+    has_standby: bool = False
 
 
 @dataclass(frozen=True)
@@ -86,6 +97,10 @@ class Step:
     """The round in which the operator restarts."""
     outage: str | None = None
     """Where the device plugin is down: on "all" nodes, or on the "home" of the oldest pod."""
+    second_drain_round: int = 0
+    """With "drain two", the round in which the drain of the second node begins."""
+    handover: str | None = None
+    """How the leader goes from `restart_round` on: it is "evicted", or it "crashes"."""
 
 
 @dataclass(frozen=True)
@@ -98,6 +113,11 @@ class Result:
     drained_pods: int = 0
     could_move: bool = False
     """Whether a replacement for the oldest pod could start on another node."""
+    fewest_endpoints: int = 0
+    lost_endpoints: int = 0
+    """See `ManagedCluster.lost_endpoints`."""
+    has_lost_spread: bool = False
+    """Whether the replicas are less evenly spread over zones, although they could have stayed in theirs."""
 
 
 class _Side:
@@ -109,6 +129,9 @@ class _Side:
         self.cluster = ManagedCluster(fleet, setting.node_cores, setting.rules, setting.node_seconds, setting.node_gpus)
         if setting.is_karpenter_pool:
             self.cluster.node_labels = KARPENTER.node_labels
+        if setting.is_spot:
+            self.cluster.node_labels = self.cluster.node_labels | SPOT
+        self.cluster.zones = setting.zones
         if setting.forbidden_nodes:
             self.cluster.confine(setting.forbidden_nodes)
         pods_per_node = setting.node_gpus or setting.node_cores // setting.pod_cores
@@ -121,8 +144,11 @@ class _Side:
     def list_endpoints(self) -> list[Body]:
         raise NotImplementedError
 
-    def run_round(self, *, restarts: bool) -> None:
+    def run_round(self) -> None:
         raise NotImplementedError
+
+    def disturb(self, step: Step, rounds: int) -> None:
+        """Act on the workload's controller, before the round that follows this many of the step."""
 
     def take(self, step: Step) -> Result:
         """Set up the obstacles of a step, and make its change."""
@@ -140,23 +166,57 @@ class _Side:
         if step.outage is not None:
             for node in self.cluster.list_nodes() if step.outage == "all" else [home]:
                 self.fleet.set_device_plugin(node, is_down=True)
-            self.run_round(restarts=False)
+            self.run_round()
 
         if step.change not in _EVICTIONS:
             self.apply(step.spec)
-            return self._wait(step.spec, step.restart_round)
+            return self._wait(step.spec, step)
+        return self._evict(step, oldest)
+
+    def _evict(self, step: Step, oldest: Body) -> Result:
+        home = oldest["spec"]["nodeName"]
+        nodes = self._choose_nodes(home, count=2 if step.change == "drain two" else 1)
+        neighbors = [pod for pod in self.list_endpoints() if pod["spec"]["nodeName"] in nodes]
+        drained = [oldest] if step.change == "evict" else neighbors
+        spare_nodes = self.cluster.list_nodes_with_capacity(oldest, excluded=nodes)
         may_surge = self.setting.rollout.get("maxSurge") != 0 and (step.limit is None or step.spare_pods > 0)
-        could_move = may_surge and self.cluster.has_capacity_elsewhere(oldest)
-        neighbors = [pod for pod in self.list_endpoints() if pod["spec"]["nodeName"] == home]
-        drained_pods = 1 if step.change == "evict" else len(neighbors)
+        is_in_time = step.change != "reclaim" or not step.download_seconds
+        zones_before = self._count_by_zone(self._list_serving_nodes())
+        could_keep_zones = self._count_by_zone([pod["spec"]["nodeName"] for pod in drained]) <= self._count_by_zone(
+            spare_nodes
+        )
+
+        self.cluster.lost_endpoints = 0
+        later_drains = {}
         if step.change == "evict":
             self.cluster.evict(oldest)
-        elif step.change == "drain":
-            self.cluster.drain(home)
+        elif step.change == "drain two":
+            self.cluster.drain(home, _MAINTENANCE_SECONDS)
+            later_drains = {step.second_drain_round: nodes[1]} if nodes[1:] else {}
         else:
-            self.cluster.expire(home)
-        result = self._wait(step.spec, step.restart_round)
-        return replace(result, is_blocked=self.cluster.has_timed_out, drained_pods=drained_pods, could_move=could_move)
+            getattr(self.cluster, step.change)(home)
+        result = self._wait(step.spec, step, later_drains)
+
+        zones_after = self._count_by_zone(self._list_serving_nodes())
+        return replace(
+            result,
+            is_blocked=self.cluster.has_timed_out,
+            drained_pods=len(drained),
+            could_move=may_surge and is_in_time and bool(spare_nodes),
+            lost_endpoints=self.cluster.lost_endpoints,
+            has_lost_spread=could_keep_zones and _count_pairs(zones_after) > _count_pairs(zones_before),
+        )
+
+    def _list_serving_nodes(self) -> list[str]:
+        return [pod["spec"]["nodeName"] for pod in self.list_endpoints()]
+
+    def _choose_nodes(self, home: str, count: int) -> list[str]:
+        """Return the nodes to drain: `home`, then those of other replicas, and then empty ones."""
+        candidates = dict.fromkeys((home, *self._list_serving_nodes(), *self.cluster.list_nodes()))
+        return list(candidates)[:count]
+
+    def _count_by_zone(self, nodes: list[str]) -> Counter[str | None]:
+        return Counter(self.fleet.nodes.machines[node].labels.get(ZONE) for node in nodes)
 
     def recover(self, spec: Spec) -> Result:
         """Remove the obstacles, and let the autoscaler remove nodes once the workload has this spec."""
@@ -174,21 +234,39 @@ class _Side:
         second = self._wait(spec)
         return replace(second, has_gap=first.has_gap or second.has_gap)
 
-    def _wait(self, spec: Spec, restart_round: int | None = None, *, may_start_down: bool = False) -> Result:
+    def _wait(
+        self,
+        spec: Spec,
+        step: Step | None = None,
+        later_drains: Mapping[int, str] | None = None,
+        *,
+        may_start_down: bool = False,
+    ) -> Result:
+        """Run until the workload is at rest. `later_drains` has the nodes to drain, by round."""
         has_gap = False
+        fewest_endpoints = len(self.list_endpoints())
         must_serve = not may_start_down
         quiet_rounds = 0
+        resting_rounds = 0
         for number in range(_MAX_ROUNDS):
             before = self.fleet.api.list_objects("Pod")
-            self.run_round(restarts=number == restart_round)
+            if later_drains and number in later_drains:
+                self.cluster.drain(later_drains[number], _MAINTENANCE_SECONDS)
+            if step is not None:
+                self.disturb(step, number)
+            self.run_round()
+            fewest_endpoints = min(fewest_endpoints, len(self.list_endpoints()))
             is_serving = bool(self.list_endpoints())
             must_serve |= is_serving
             has_gap |= must_serve and not is_serving
             quiet_rounds = quiet_rounds + 1 if self.fleet.api.list_objects("Pod") == before else 0
-            is_done = quiet_rounds >= 2 and self._is_updated(spec) and self.cluster.is_at_rest
-            if is_done or (quiet_rounds >= _STUCK_ROUNDS and self.cluster.is_at_rest):
+            resting_rounds = resting_rounds + 1 if self.cluster.is_at_rest else 0
+            is_done = quiet_rounds >= 2 and resting_rounds > 0 and self._is_updated(spec)
+            # A drain that times out returns its node, and the workload needs a round to use that.
+            is_stuck = quiet_rounds >= _STUCK_ROUNDS and resting_rounds > 2
+            if is_done or is_stuck:
                 break
-        return Result(has_gap, len(self.list_endpoints()), self._is_updated(spec))
+        return Result(has_gap, len(self.list_endpoints()), self._is_updated(spec), fewest_endpoints=fewest_endpoints)
 
     def _is_updated(self, spec: Spec) -> bool:
         pods = self.fleet.api.list_objects("Pod", NAME)
@@ -201,6 +279,11 @@ class _Side:
 class _EnsembleSide(_Side):
     def __init__(self, fleet: Fleet, setting: Setting) -> None:
         super().__init__(fleet, setting)
+        self._is_leader_leaving = False
+        self._leader_due = math.inf
+        """When the next leader takes over."""
+        if setting.has_standby:
+            fleet.add_standby()
         models = [Model(f"fold-{index}", 100) for index in range(setting.pod_cores)]
         for model in models:
             fleet.add_profile(NAME, model, "cpu-1", 50)
@@ -219,8 +302,24 @@ class _EnsembleSide(_Side):
     def list_endpoints(self) -> list[Body]:
         return self.fleet.list_endpoints(NAME)
 
-    def run_round(self, *, restarts: bool) -> None:
-        if restarts:
+    def disturb(self, step: Step, rounds: int) -> None:
+        if rounds == step.restart_round and step.handover is None:
+            self.fleet.restart_operator()
+        elif rounds == step.restart_round and step.handover == "crashes":
+            self._stop_leader()
+        elif rounds == step.restart_round:
+            self._is_leader_leaving = True
+
+    def _stop_leader(self) -> None:
+        self.fleet.has_leader = False
+        self._is_leader_leaving = False
+        self._leader_due = self.fleet.api.seconds + _HANDOVER_ROUNDS * _ROUND_SECONDS
+
+    def run_round(self) -> None:
+        if self._is_leader_leaving and self.fleet.admits_operator_eviction():
+            self._stop_leader()
+        if self.fleet.api.seconds >= self._leader_due:
+            self._leader_due = math.inf
             self.fleet.restart_operator()
         self.fleet.run(_ROUND_SECONDS, _ROUND_SECONDS)
 
@@ -236,11 +335,16 @@ class _DeploymentSide(_Side):
     def list_endpoints(self) -> list[Body]:
         return self._deployment.list_endpoints()
 
-    def run_round(self, *, restarts: bool) -> None:
+    def run_round(self) -> None:
         self._deployment.step()
         self.fleet.nodes.step()
         self.fleet.api.seconds += _ROUND_SECONDS
         self.cluster.step()
+
+
+def _count_pairs(replicas_by_zone: Counter[str | None]) -> int:
+    """Return the number of pairs of replicas that share a zone."""
+    return sum(math.comb(count, 2) for count in replicas_by_zone.values())
 
 
 def _draw_setting(draw: random.Random) -> Setting:
@@ -287,15 +391,53 @@ def _vary_step(draw: random.Random, step: Step, spec: Spec, setting: Setting) ->
     return step
 
 
-def _compare(ours: Result, theirs: Result, *, may_trade_gap: bool) -> Iterator[str]:
-    """Yield the invariants that the ensemble violates."""
+def _add_maintenance(draw: random.Random, setting: Setting) -> Setting:
+    zones = draw.choice((0, 2, 3))
+    return replace(
+        setting,
+        zones=zones,
+        spare_nodes=setting.spare_nodes + draw.choice((0, zones, zones)),
+        is_spot=draw.random() < 0.4,
+        has_standby=draw.random() < 0.5,
+    )
+
+
+def _draw_maintenance_step(draw: random.Random, step: Step, spec: Spec, setting: Setting) -> Step:
+    if draw.random() < 0.3:
+        return step
+    changes = ("drain", "drain two", "drain two", "expire", "evict", *(["reclaim"] * 4 * setting.is_spot))
+    step = replace(
+        step,
+        change=draw.choice(changes),
+        spec=spec,
+        are_nodes_full=draw.random() < 0.4,
+        download_seconds=draw.choice((0, 90, 240)),
+        second_drain_round=draw.choice((0, 3)),
+    )
+    # Without a standby, a crash is an outage of the operator, which holds no eviction.
+    handover = draw.choice((None, "evicted", "crashes" if setting.has_standby else "evicted"))
+    return step if handover is None else replace(step, handover=handover, restart_round=draw.randint(1, 5))
+
+
+def _compare_evictions(ours: Result, theirs: Result, step: Step) -> Iterator[str]:
+    """Yield the invariants that the ensemble violates while pods are evicted."""
     if ours.has_gap and ours.could_move:
         yield "an eviction leaves a gap"
-    if ours.is_blocked:
+    # With more pods on its nodes, a Deployment would wait for their capacity too, or lose them with a spot node.
+    is_comparable = ours.drained_pods <= theirs.drained_pods
+    if ours.is_blocked and is_comparable and not theirs.is_blocked:
         yield "an eviction stays blocked"
-    if theirs.is_blocked:
-        return  # its budget keeps the node for ever, which an ensemble's may not
-    if ours.drained_pods > theirs.drained_pods and not theirs.is_updated:
+    if ours.fewest_endpoints < theirs.fewest_endpoints and (is_comparable or step.change != "reclaim"):
+        yield "evictions take more replicas than a Deployment's"
+    if ours.lost_endpoints > theirs.lost_endpoints and is_comparable and step.spec.replicas > 1:
+        yield "a spot node vanishes with an endpoint"
+    if ours.has_lost_spread and not theirs.has_lost_spread:
+        yield "less spread over zones than a Deployment"
+
+
+def _compare(ours: Result, theirs: Result, *, may_trade_gap: bool) -> Iterator[str]:
+    """Yield the invariants that the ensemble violates."""
+    if ours.drained_pods > theirs.drained_pods and (ours.is_blocked or not theirs.is_updated):
         return  # it had more pods on the node, and the others have no capacity for them
     has_gained_update = may_trade_gap and ours.is_updated and not theirs.is_updated
     if ours.has_gap and not theirs.has_gap and not has_gained_update:
@@ -314,6 +456,11 @@ def compare_with_deployment(fleet: Fleet, seed: int, log: Callable[[str], None])
     if variation is not None:
         setting = _vary_setting(variation, setting)
     spec = Spec(draw.choice((1, 1, 2, 4)))
+    maintenance = random.Random(f"maintenance {seed}")
+    has_maintenance = seed not in PLAIN_SEEDS | REGRESSION_SEEDS and maintenance.random() < 0.6
+    if has_maintenance:
+        setting = _add_maintenance(maintenance, setting)
+        spec = Spec(maintenance.randint(1, 4))
     log(f"{setting}, {spec}")
     ours = _EnsembleSide(fleet, setting)
     if not ours.recover(spec).is_updated:
@@ -326,10 +473,13 @@ def compare_with_deployment(fleet: Fleet, seed: int, log: Callable[[str], None])
         step = _draw_step(draw, spec, number)
         if variation is not None:
             step = _vary_step(variation, step, spec, setting)
+        if has_maintenance:
+            step = _draw_maintenance_step(maintenance, step, spec, setting)
         log(f"{fleet.api.seconds:6g} s: {step}")
         results = ours.take(step), theirs.take(step)
+        violated = list(_compare_evictions(*results, step)) if step.change in _EVICTIONS else []
         # Unless the spec has `maxUnavailable`, an update that cannot surge stops a replica, and a Deployment hangs.
-        violated = list(_compare(*results, may_trade_gap="maxUnavailable" not in setting.rollout))
+        violated += list(_compare(*results, may_trade_gap="maxUnavailable" not in setting.rollout))
         if all(result.is_updated for result in results):
             spec = step.spec
         log(f"{fleet.api.seconds:6g} s: {results}")

@@ -7,11 +7,11 @@ import sys
 
 import pytest
 
-from support.fleet.differential import PLAIN_SEEDS
+from support.fleet.differential import PLAIN_SEEDS, REGRESSION_SEEDS
 from support.fleet.harmful_histories import HISTORIES, run_history
 from support.fleet.ordinary import FIXED_HISTORIES, run_fixed_history
 from support.fleet.simulation import simulate
-from support.releases import ROOT, extract_release
+from support.releases import RELEASE_10, ROOT, extract_release
 from support.seeds import read_seed
 
 FIRST_SEED = read_seed() or 0
@@ -29,9 +29,15 @@ GPU_FAULTS = {
     2355: "an eviction stays blocked",
 }
 """By seed, what that release violates on GPU nodes."""
-REGRESSION_SEEDS = (1042, 1050, 5003, 6077, 6126, 7133, 92202, 92398, 124163, 135055, 135279, 150156)
-"""These have found faults too."""
-DIFFERENTIAL_SEEDS = sorted({*range(FIRST_SEED, FIRST_SEED + 6), *PLAIN_SEEDS, *GPU_FAULTS, *REGRESSION_SEEDS})
+DRAIN_FAULTS = {
+    2096: "an eviction leaves a gap",  # the leader is evicted
+    3819: "a spot node vanishes with an endpoint",
+    3896: "evictions take more replicas than a Deployment's",
+    6435: "an eviction leaves a gap",  # the leader crashes beside a standby
+    34714: "less spread over zones than a Deployment",
+}
+"""By seed, what 0.10.0 violates."""
+DIFFERENTIAL_SEEDS = sorted({*range(FIRST_SEED, FIRST_SEED + 6), *PLAIN_SEEDS, *REGRESSION_SEEDS, *DRAIN_FAULTS})
 PREEMPTION_HISTORY = """
 from support.fleet.cluster import simulate_fleet
 from support.fleet.hardware import A100
@@ -112,15 +118,16 @@ def test_comparison_with_a_deployment_fails_on_an_earlier_release(tmp_path):
 
 
 @pytest.mark.lengthy
-def test_outages_admission_and_evictions_fail_on_an_earlier_release(tmp_path):
+@pytest.mark.parametrize(("release", "faults"), [(RELEASE_WITH_GAPS, GPU_FAULTS), (RELEASE_10, DRAIN_FAULTS)])
+def test_outages_admission_and_evictions_fail_on_an_earlier_release(tmp_path, release, faults):
     program = (
         "from support.fleet.simulation import simulate\n"
-        f"for seed in {list(GPU_FAULTS)}: print(simulate(seed, is_differential=True)[0].invariant)"
+        f"for seed in {list(faults)}: print(simulate(seed, is_differential=True)[0].invariant)"
     )
 
-    run = run_with_earlier_release(tmp_path, "-c", program, release=RELEASE_WITH_GAPS)
+    run = run_with_earlier_release(tmp_path, "-c", program, release=release)
 
-    assert run.stdout.splitlines() == list(GPU_FAULTS.values()), run.stdout + run.stderr
+    assert run.stdout.splitlines() == list(faults.values()), run.stdout + run.stderr
 
 
 @pytest.mark.slow
