@@ -478,8 +478,11 @@ def compare_with_deployment(fleet: Fleet, seed: int, log: Callable[[str], None])
         log(f"{fleet.api.seconds:6g} s: {step}")
         results = ours.take(step), theirs.take(step)
         violated = list(_compare_evictions(*results, step)) if step.change in _EVICTIONS else []
-        # Unless the spec has `maxUnavailable`, an update that cannot surge stops a replica, and a Deployment hangs.
-        violated += list(_compare(*results, may_trade_gap="maxUnavailable" not in setting.rollout))
+        # All pods of a spot node vanish with it, whichever controller has put them there.
+        has_lost_more = step.change == "reclaim" and results[0].drained_pods > results[1].drained_pods
+        if not has_lost_more:
+            # Unless the spec has `maxUnavailable`, an update that cannot surge stops a replica, and a Deployment hangs.
+            violated += list(_compare(*results, may_trade_gap="maxUnavailable" not in setting.rollout))
         if all(result.is_updated for result in results):
             spec = step.spec
         log(f"{fleet.api.seconds:6g} s: {results}")
