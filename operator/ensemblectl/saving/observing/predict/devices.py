@@ -12,7 +12,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from ensemble_runtime.config import Precision
 from ensemble_runtime.config.transforms.functions import GpuNeeds
 from ensemble_runtime.models.modules.conventions import read_tf32_flags
 from ensemble_runtime.programs.functions.layout import GpuLayout
@@ -130,8 +129,6 @@ def place_on_gpus(observation: Observation, use: GpuUse, reason: str, busy_secon
     (placeholder,) = observation.plain.definition.models
     assert placeholder.mode is not None
     placeholder.mode.seen_gpu = "cuda"  # it becomes a torch member, which the planner may put on a GPU
-    if use.precisions:  # the checks take their tolerance from it
-        placeholder.mode.keep_precision(min(use.precisions.values(), key=lambda each: each is Precision.FP16))
 
     steps = math.ceil(_MEMORY_HEADROOM * use.memory_bytes / 2**20 / _MEMORY_STEP_MIB) + 1
     needs = GpuNeeds(
