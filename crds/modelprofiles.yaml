@@ -68,6 +68,7 @@ spec:
                 enum:
                 - FP32
                 - FP32Strict
+                - TF32
                 - FP16
                 - BF16
                 - INT8

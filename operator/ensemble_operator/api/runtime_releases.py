@@ -24,6 +24,7 @@ RUNTIME_TOO_OLD = "RuntimeTooOld"
 """The reason of a condition, if a runtime rejects what a later release has added."""
 
 NEWER_FIELDS: Mapping[str, int] = {
+    "members.precision=TF32": 11,
     "serving.accessLog": 11,
     "transforms.options.app": 10,
     "transforms.options.app.drainMs": 11,

@@ -103,6 +103,7 @@ class Precision(Choice):
 
     FP32 = "FP32"
     FP32_STRICT = "FP32Strict"
+    TF32 = "TF32"
     FP16 = "FP16"
     BF16 = "BF16"
     INT8 = "INT8"
@@ -110,7 +111,7 @@ class Precision(Choice):
     @property
     def full(self) -> bool:
         """Whether tensors have 32 bits. A GPU may multiply them in TF32, except with FP32Strict."""
-        return self in (Precision.FP32, Precision.FP32_STRICT)
+        return self in (Precision.FP32, Precision.FP32_STRICT, Precision.TF32)
 
 
 class DeviceKind(Choice):

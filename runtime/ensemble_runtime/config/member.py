@@ -505,7 +505,10 @@ class Member(Schema):
     )
     precision: Precision = Field(
         Precision.FP32,
-        description="Compute precision; FP32 allows TF32 on a GPU, and FP32Strict does not. INT8 needs `calibration`.",
+        description=(
+            "Compute precision; FP32 allows TF32 on a GPU, and FP32Strict does not. INT8 needs `calibration`. For a "
+            "saved program's own module, FP32 means the program's precision, and TF32 allows that in all products."
+        ),
     )
     calibration: Annotated[str, StringConstraints(min_length=1, max_length=MAX_CALIBRATION_LENGTH)] | None = optional(
         "For INT8, the activation ranges of an ONNX model, which `ensemblectl optimize --write` finds."

@@ -275,9 +275,12 @@ spec:
                     precision:
                       default: FP32
                       description: Compute precision; FP32 allows TF32 on a GPU, and FP32Strict does not. INT8 needs `calibration`.
+                        For a saved program's own module, FP32 means the program's precision, and TF32 allows that in all
+                        products.
                       enum:
                       - FP32
                       - FP32Strict
+                      - TF32
                       - FP16
                       - BF16
                       - INT8

@@ -109,7 +109,7 @@ class OpenVinoEngine(Engine[ModelTarget, Model]):
     """Compiles an ONNX member in its precision, or in FP32 if the CPU has no instructions for that."""
 
     priority = 10
-    precisions: tuple[Precision, ...] = (Precision.FP32, Precision.FP32_STRICT, *_HALF_TYPES)
+    precisions: tuple[Precision, ...] = (Precision.FP32, Precision.FP32_STRICT, Precision.TF32, *_HALF_TYPES)
 
     def applies(self, target: ModelTarget) -> bool:
         return self._suits_model(target) and is_installed()

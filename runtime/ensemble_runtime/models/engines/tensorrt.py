@@ -37,6 +37,7 @@ MAX_ROWS = 64
 _TYPICAL_ROWS, _TYPICAL_LENGTH = 16, 128
 _PRECISION_OPTIONS = {
     Precision.FP32: {},
+    Precision.TF32: {},
     Precision.FP16: {"trt_fp16_enable": True},
     Precision.BF16: {"trt_bf16_enable": True},
 }

@@ -1,6 +1,9 @@
 """The dtypes, devices and flags with which a program calls a module on its GPU.
 
 A worker sees no GPU, and computes in FP32 where the program has 16 bits. Its calls therefore lack these.
+
+A member's `precision` changes only the convention, and never the module. One loaded program can therefore run in all
+precisions, and the program gets outputs in the dtypes and the memory format that it expects.
 """
 
 from __future__ import annotations
@@ -10,12 +13,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Self
 
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel, ConfigDict, Field
 
 from ensemble_runtime.config import Precision
 
 HALF_NAMES = ("float16", "bfloat16")
 _AUTOCAST_NAMES = {Precision.FP16: "float16", Precision.BF16: "bfloat16"}
+_TF32_FLAGS = {Precision.FP32_STRICT: (False, False), Precision.TF32: (True, True)}
+_IMAGE_AXES = 4
 
 
 class Convention(BaseModel):
@@ -31,6 +36,10 @@ class Convention(BaseModel):
     """That of each tensor among the arguments."""
     host_tensors: tuple[int, ...] = ()
     """The positions of those that stay on the CPU beside a module on a GPU, such as the lengths of sequences."""
+    adds_autocast: bool = Field(False, exclude=True)
+    """Whether `autocast` comes from the member's `precision`, and not from the program."""
+    adds_channels_last: bool = Field(False, exclude=True)
+    """Whether images get the memory format in which cuDNN's 16-bit convolutions need no transposition."""
 
     @classmethod
     def observe(cls, module: Any, tensors: Sequence[Any]) -> Self:
@@ -47,11 +56,23 @@ class Convention(BaseModel):
             host_tensors=host_tensors if is_on_gpu and not moves_all_itself else (),
         )
 
-    def with_precision(self, precision: Precision) -> Self:
-        """Return the convention for a member whose `precision` the user may have changed."""
-        if precision is Precision.FP32_STRICT:
-            return self.model_copy(update={"tf32_flags": (False, False)})
-        return self.model_copy(update={"autocast": self.autocast or _AUTOCAST_NAMES.get(precision)})
+    def with_precision(self, precision: Precision, module: Any) -> Self:
+        """Return the convention for a member's `precision`. FP32 is the program's own, and its 16 bits always stay."""
+        if precision in _TF32_FLAGS:
+            return self.model_copy(update={"tf32_flags": _TF32_FLAGS[precision]})
+        if precision not in _AUTOCAST_NAMES:
+            return self
+        torch = sys.modules["torch"]
+        has_convolutions = any(isinstance(part, torch.nn.Conv2d) for part in module.modules())
+        changes: dict[str, object] = {"adds_channels_last": has_convolutions}
+        if self.find_half_precision(module) is None:
+            changes |= {"autocast": _AUTOCAST_NAMES[precision], "adds_autocast": True}
+        return self.model_copy(update=changes)
+
+    def find_half_precision(self, module: Any) -> Precision | None:
+        """Return the 16 bits in which a module computes, through autocast or its weights, or None."""
+        names = {self.autocast} if self.autocast else {name_dtype(weight.dtype) for weight in module.parameters()}
+        return next((precision for precision, name in _AUTOCAST_NAMES.items() if name in names), None)
 
     def convert(self, tensors: Sequence[Any], device: Any) -> list[Any]:
         """Return copies of a call's tensors, as the program would have passed them."""
@@ -64,8 +85,16 @@ class Convention(BaseModel):
             is_widened = tensor.dtype is torch.float32 and name in HALF_NAMES
             dtype = getattr(torch, name) if is_widened else tensor.dtype
             stays_on_host = has_same_count and index in self.host_tensors
-            copies.append(tensor.to("cpu" if stays_on_host else device, dtype, copy=True))
+            is_reordered = self.adds_channels_last and tensor.ndim == _IMAGE_AXES
+            memory_format = torch.channels_last if is_reordered else torch.preserve_format
+            copies.append(tensor.to("cpu" if stays_on_host else device, dtype, copy=True, memory_format=memory_format))
         return copies
+
+    def restore_output(self, tensor: Any) -> Any:
+        """Return an output as the program expects it. NumPy has no BF16, and `view` rejects channels last."""
+        if self.adds_autocast and name_dtype(tensor.dtype) == self.autocast:
+            tensor = tensor.float()
+        return tensor.contiguous() if self.adds_channels_last else tensor
 
     @contextmanager
     def apply(self, device: Any) -> Iterator[None]:

@@ -9,6 +9,7 @@ from contextlib import suppress
 
 import torch
 
+from ensemble_runtime.config import Precision
 from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.errors import DeviceUnavailableError
 from ensemble_runtime.models.modules.batches import Call
@@ -27,9 +28,11 @@ class LocalModules:
     device = "cuda"
     outcome = CallOutcome.ENGINE
 
-    def __init__(self, modules: ProgramModules, *, has_concurrent_requests: bool) -> None:
+    def __init__(self, modules: ProgramModules, precision: Precision, *, has_concurrent_requests: bool) -> None:
         """A capture fails the GPU work of other threads, so `has_concurrent_requests` allows none after `warm_up`."""
         self._modules = modules
+        self._precision = precision
+        """That of the program's only member, which stands for all modules."""
         self._has_concurrent_requests = has_concurrent_requests
         self._executor = ModuleExecutor(torch.device(self.device), returns_to_host=False)
         self._running: dict[str, LoadedModule] = {}
@@ -65,7 +68,7 @@ class LocalModules:
             member = loaded.layout.member
             if is_usable and member not in self._running:
                 self._running[member] = loaded
-                convention = loaded.layout.convention
+                convention = loaded.layout.convention.with_precision(self._precision, loaded.module)
                 runner = ModuleRunner(member, loaded.module, loaded.own_method, convention, self._executor.device, 1)
                 self._executor.add_runner(runner)
             return is_usable and self._running[member] is loaded

@@ -60,7 +60,7 @@ class HostedModule:
 
     def create_runner(self, member: Member, max_rows: int) -> ModuleRunner:
         """Return a runner without any graph."""
-        convention = self.convention.with_precision(member.precision)
+        convention = self.convention.with_precision(member.precision, self.loaded.module)
         return ModuleRunner(member.name, self.loaded.module, self.loaded.own_method, convention, GPU, max_rows)
 
     def list_examples(self) -> list[Tree]:
@@ -95,7 +95,13 @@ def load_modules(
     Raises:
         EnsembleError: The program cannot be loaded there, or does not load one of these modules.
     """
-    chain = load_chain(ensemble, files, device=str(GPU))
+    return host_modules(load_chain(ensemble, files, device=str(GPU)), ensemble, files, members)
+
+
+def host_modules(
+    chain: Chain, ensemble: Transformable, files: Mapping[str, FetchedModel], members: Collection[str]
+) -> dict[str, HostedModule]:
+    """Like `load_modules`, for a program that has just been loaded on the GPU."""
     (function,) = chain.transforms
     assert isinstance(function, PredictFunction)
     replaced = sorted(function.find_replaced_members(ensemble).intersection(members))

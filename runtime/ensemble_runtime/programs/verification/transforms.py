@@ -19,13 +19,14 @@ from ensemble_runtime.checks.results import (
 )
 from ensemble_runtime.checks.samples import REPLICA_REQUESTS, read_samples
 from ensemble_runtime.checks.tolerances import get_tolerance
-from ensemble_runtime.config import DeviceKind, RuntimeConfig
+from ensemble_runtime.config import DeviceKind, Precision, RuntimeConfig
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import (
     Transformable,
     find_functions_options,
     has_gpu_function,
     has_side_effects,
+    list_gpu_bound_members,
 )
 from ensemble_runtime.config.verification import SAMPLES_KEY
 from ensemble_runtime.data.storage.cache import FetchedModel, verified_path
@@ -173,9 +174,20 @@ def find_program_tolerance(ensemble: Transformable, *, has_module_cells: bool) -
     """Return the tolerance of the stored results, if the program's own modules compute them or have, on a GPU."""
     options = find_functions_options(ensemble)
     if options is not None and options.gpu_tolerance is not None:
-        return tolerances.Tolerance(options.gpu_tolerance, is_measured=True)
+        relative = options.gpu_tolerance
+        if has_module_cells or options.gpu is not None:
+            relative = max(relative, _find_precision_tolerance(ensemble))
+        return tolerances.Tolerance(relative, is_measured=True)
     # The results are those of a CPU, and the program may choose 16 bits on a GPU. Each cell has its own reference.
     return tolerances.Tolerance(tolerances.HALF.relative, is_measured=True) if has_module_cells else None
+
+
+def _find_precision_tolerance(ensemble: Transformable) -> float:
+    """Return the difference that the modules' `precision` explains. `save` has measured only the program's own."""
+    names = list_gpu_bound_members(ensemble)
+    precisions = {member.precision for member in ensemble.members if member.name in names}
+    precisions -= {Precision.FP32, Precision.FP32_STRICT}
+    return max((get_tolerance(precision, DeviceKind.GPU).relative for precision in precisions), default=0.0)
 
 
 def is_checked_on_requests(config: RuntimeConfig) -> bool:

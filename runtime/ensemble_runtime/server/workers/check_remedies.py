@@ -15,7 +15,7 @@ from ensemble_runtime.server.workers.instances import list_members
 
 logger = logging.getLogger(__name__)
 
-_TF32_PRECISIONS = (Precision.FP32, Precision.INT8)
+_TF32_PRECISIONS = (Precision.FP32, Precision.TF32, Precision.INT8)
 """A GPU computes INT8 members as it does FP32 members."""
 
 

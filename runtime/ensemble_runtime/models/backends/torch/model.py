@@ -52,6 +52,7 @@ _TYPES: Mapping[Datatype, torch.dtype] = {
 _DTYPES = {
     Precision.FP32: torch.float32,
     Precision.FP32_STRICT: torch.float32,
+    Precision.TF32: torch.float32,
     Precision.FP16: torch.float16,
     Precision.BF16: torch.bfloat16,
 }

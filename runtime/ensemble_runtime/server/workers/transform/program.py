@@ -114,7 +114,8 @@ def route_modules(program: LoadedProgram, arena: Arena) -> LoadedProgram:
 
     backend: ModuleBackend = ModuleClient(arena)
     if program.version.config.has_gpu_workers:
-        backend = LocalModules(function.modules, has_concurrent_requests=function.options.app is not None)
+        precision = program.version.config.members[0].precision
+        backend = LocalModules(function.modules, precision, has_concurrent_requests=function.options.app is not None)
     calls = ModuleCalls(function.modules, backend)
     function.modules.handler = calls.call_module
     return replace(program, module_calls=calls)
