@@ -30,6 +30,7 @@ _CALLS_BEFORE_CAPTURE = 3
 _MAX_REMEMBERED = 4096
 """Clients choose the shapes and the constants, so each table of those starts again at this size."""
 _MIXED_DEVICES = re.compile("same device|should be the same|can.t convert cuda")
+_NEEDS_CONTIGUOUS = re.compile("contiguous")
 _STRICT = Convention(tf32_flags=(False, False))
 
 
@@ -130,6 +131,9 @@ class ModuleRunner:
         try:
             return self._call_watched(arguments)
         except (RuntimeError, TypeError) as error:
+            if self.convention.adds_channels_last and _NEEDS_CONTIGUOUS.search(str(error)):  # as `view` does
+                self.convention = self.convention.model_copy(update={"adds_channels_last": False})
+                return self.call_eagerly(arguments)
             if self._needs_placement or not _MIXED_DEVICES.search(str(error)):
                 raise
         self._needs_placement = True  # code that was written for a CPU creates its tensors there
@@ -148,8 +152,10 @@ class ModuleRunner:
 
     def _call_as_it_is(self, converted: Tree, convention: Convention | None = None) -> Tree:
         args, kwargs = rebuild(converted, self._device)
-        with self._place_operators(), (convention or self.convention).apply(self._device):
-            return flatten(self._method(*args, **kwargs))
+        convention = convention or self.convention
+        with self._place_operators(), convention.apply(self._device):
+            output = flatten(self._method(*args, **kwargs))
+        return output.with_tensors(map(convention.restore_output, output.tensors))
 
     def _place_operators(self) -> AbstractContextManager[Any]:
         return PlacementMode(str(self._device), widens_halves=False) if self._needs_placement else nullcontext()

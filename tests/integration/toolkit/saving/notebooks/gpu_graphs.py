@@ -4,6 +4,7 @@ import torch
 from torch import nn
 from torch.testing import assert_close
 
+from ensemble_runtime.config import Precision
 from ensemble_runtime.models.modules import graphs
 from ensemble_runtime.models.modules.conventions import Convention
 from support.modules import Bench
@@ -83,6 +84,22 @@ def check_autocast_of_the_program_is_kept():
     with torch.no_grad(), torch.autocast("cuda", torch.bfloat16):
         assert_close(bench.send((rows,)), [module(rows.cuda()).cpu()], atol=0, rtol=0)
     assert bench.batches[-1].replayed
+
+
+def check_precision_rounds_and_keeps_the_dtype_of_the_output():
+    module = nn.Linear(64, 8).cuda()
+    rows = torch.randn(1, 64)
+    errors = {}
+    for precision in (Precision.FP32, Precision.TF32, Precision.FP16, Precision.BF16):
+        bench = Bench(
+            device="cuda", max_rows=1, convention=Convention().with_precision(precision, module), module=module
+        )
+        bench.warm_up(rows)
+        (output,) = bench.send((rows,))
+        assert output.dtype is torch.float32 and bench.batches[-1].replayed
+        errors[precision] = float((output - module(rows.cuda()).detach().cpu()).abs().max())
+    assert errors[Precision.FP32] == 0 < errors[Precision.TF32] < 1e-2
+    assert 0 < errors[Precision.FP16] < errors[Precision.BF16] < 5e-2
 
 
 torch.manual_seed(0)
