@@ -79,6 +79,11 @@ def write_items(
     )
 
 
+def count_items(batch: ItemBatch) -> int:
+    """Return the size of a batch that `write_items` has written."""
+    return 1 if batch.files else len(np.load(next(iter(batch.arrays.values())), mmap_mode="r"))
+
+
 def describe_chain(spec: EnsembleSpec) -> ChainRequest:
     """Return what a runtime command needs in order to load an ensemble's transforms."""
     return ChainRequest(

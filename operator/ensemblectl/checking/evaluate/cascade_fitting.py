@@ -14,7 +14,7 @@ from ensemble_runtime.models.evaluation.agreement import OutputAgreement, Output
 from ensemble_runtime.models.evaluation.metrics import Array
 from ensemblectl.checking.tuning.configurations import Configuration, MemberOption, Simulator
 from ensemblectl.checking.tuning.held_out_test import HeldOutComparison, HeldOutTest, Labels, choose_step, judge_steps
-from ensemblectl.checking.tuning.item_results import ItemCombiner
+from ensemblectl.checking.tuning.item_results import ItemCombiner, declare_results
 from ensemblectl.checking.tuning.joint_search import SearchProblem, order_configurations
 from ensemblectl.checking.tuning.precision import split_rows
 from ensemblectl.checking.tuning.result_agreement import ResultAgreement
@@ -159,5 +159,5 @@ class ItemCascadeFitter(CascadeFitter):
     def _describe_outputs(
         self, config: RuntimeConfig, sample: Outputs
     ) -> tuple[RuntimeConfig, OutputAgreement, TensorSpec]:
-        scored = self._items.combiner.declare_results(config)
+        scored = declare_results(config, self._items.combiner.outputs)
         return scored, ResultAgreement(scored, _RESULT_TOLERANCE, sample), self._items.labelled

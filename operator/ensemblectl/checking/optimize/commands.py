@@ -6,10 +6,18 @@ from pydantic import Field
 
 from ensemble_runtime.commands.base import CACHE, Command
 from ensemble_runtime.commands.messages.split import SplitRequest
-from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.config import ModelSource, Schema, TensorSpec
 from ensemblectl.checking.optimize.report import OptimizationReport
 from ensemblectl.checking.tuning.commands import RecallRequest, SearchScope
 from ensemblectl.checking.tuning.report import NoReport, TrialProgress
+
+
+class ProgramTrials(Schema):
+    """What the search needs beside `items`, if the program's own modules run on a GPU."""
+
+    samples: ModelSource | None = Field(
+        description="The file of `verification`, whose records show the modules' calls."
+    )
 
 
 class OptimizationRequest(RecallRequest):
@@ -24,6 +32,7 @@ class OptimizationRequest(RecallRequest):
     items: SplitRequest | None = Field(
         None, description="Compare the results of these items, and count them in `rows`. `items.npy` has each row's."
     )
+    program: ProgramTrials | None = Field(None, description="Run the whole program on `items`. They have no rows then.")
 
 
 OPTIMIZE: Command[OptimizationRequest, OptimizationReport | NoReport | TrialProgress] = Command(

@@ -20,7 +20,7 @@ def suggest_optimization(config: RuntimeConfig) -> str | None:
     kinds = {device.kind for device in config.devices}
     rate = config.predicted_rows_per_second or math.inf
     gain = None
-    if DeviceKind.GPU in kinds and _has_network(config):
+    if config.list_module_cells() or (DeviceKind.GPU in kinds and _has_network(config)):
         gain = "FP16 or BF16 may be faster on a GPU"
     elif DeviceKind.CPU in kinds and rate < _MAX_HINT_RATE * len(config.devices):
         gain = _describe_cpu_gain(config)

@@ -5,12 +5,12 @@ variant of each member, and from those a sequence of ever cheaper and less exact
 how far along that sequence to go, so a poor sequence can only cost speed.
 
 With the rule Transform or `postprocess`, whole items take the place of these rows, and members run on all rows of each.
-A joint search still orders its configurations by the rule's output, but tests their final results.
+A joint search still orders its configurations by the rule's output, but tests their final results. A program whose own
+modules run on a GPU has no rows that could be stored, so `program_search` runs it whole.
 """
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -18,34 +18,28 @@ import numpy as np
 
 from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.models.evaluation.agreement import CONFIDENCE, OutputAgreement, Outputs, find_finite_rows
+from ensemble_runtime.models.evaluation.agreement import OutputAgreement, Outputs, find_finite_rows
 from ensemble_runtime.models.evaluation.metrics import Array
 from ensemblectl.checking.optimize.commands import OptimizationRequest
+from ensemblectl.checking.optimize.program_search import ProgramSearch
 from ensemblectl.checking.optimize.report import (
-    CandidateReport,
-    Cost,
     HeldOutDecision,
-    MemberReport,
     OptimizationReport,
-    SearchTerms,
-    VariantReport,
 )
+from ensemblectl.checking.optimize.search import Search
 from ensemblectl.checking.tuning.commands import SearchScope
 from ensemblectl.checking.tuning.configurations import Configuration, MemberOption, Simulator
 from ensemblectl.checking.tuning.held_out_test import (
     PASSED,
     HeldOutComparison,
     HeldOutTest,
-    Labels,
-    choose_step,
-    judge_steps,
 )
-from ensemblectl.checking.tuning.item_results import ItemCombiner
+from ensemblectl.checking.tuning.item_results import ItemCombiner, declare_results
 from ensemblectl.checking.tuning.joint_search import SearchProblem, order_configurations
-from ensemblectl.checking.tuning.precision import count_test_rows_needed, order_choices, split_rows
+from ensemblectl.checking.tuning.precision import order_choices, split_rows
 from ensemblectl.checking.tuning.report import NoReport
-from ensemblectl.checking.tuning.result_agreement import ResultAgreement, select_result_measure
-from ensemblectl.checking.tuning.variants import Variant, VariantRunner, measure_own_error
+from ensemblectl.checking.tuning.result_agreement import ResultAgreement
+from ensemblectl.checking.tuning.variants import VariantRunner, measure_own_error
 
 _TEST_SECONDS = 240
 """Unless the user sets a row limit, the test uses the rows that take this long, or a few times the minimum."""
@@ -60,34 +54,31 @@ def optimize(
     Raises:
         EnsembleError: There are too few rows, or a member cannot be loaded or fails on the data in FP32.
     """
-    optimization = _Optimization(request, cache, emit)
+    search = _Optimization(request, cache, emit) if request.program is None else ProgramSearch(request, cache, emit)
     if request.preview:
-        optimization.write_preview()
+        search.write_preview()
         return {}
-    if request.scope is None:
-        return optimization.search_precisions()
-    return optimization.search_jointly(request.scope)
+    if request.scope is not None and isinstance(search, _Optimization):
+        return search.search_jointly(request.scope)
+    return search.search_precisions()
 
 
-class _Optimization:
+class _Optimization(Search):
     def __init__(self, request: OptimizationRequest, cache: Path, emit: Callable[[object], None]) -> None:
         """Split the rows, and run the search rows in FP32."""
-        self._request = request
+        rows = split_rows(request.rows, request.agreement, request.max_rows, is_joint=request.scope is not None)
+        super().__init__(request, rows)
         self._config = request.config
-        self._rows = split_rows(request.rows, request.agreement, request.max_rows, is_joint=request.scope is not None)
         self._items: ItemCombiner | None = None
         self._scored = self._config
-        """The ensemble with the outputs that are compared."""
         if request.items is not None:
             self._items = ItemCombiner(request.items, np.load(request.folder / "items.npy"), cache)
-            self._scored = self._items.declare_results(self._config)
+            self._scored = declare_results(self._config, self._items.outputs)
         self._item_results: dict[tuple[Configuration | None, bytes], tuple[Outputs, Array]] = {}
         self._runner = VariantRunner(self._config, request.folder, cache, emit)
         self._references = self._runner.measure_references(self._list_member_rows(self._rows["search"]))
         self._variants = [[reference] for reference in self._references]
-        """All variants of each member, for the report."""
         self._choices = self._variants
-        """The variants to which the indices of a configuration refer."""
         self._unchanged = Configuration((0,) * len(self._references))
 
         seconds = [reference.seconds for reference in self._references]
@@ -101,12 +92,6 @@ class _Optimization:
             )
         comparison = OutputAgreement if self._items is None else ResultAgreement
         self._agreement = comparison(self._scored, request.tolerance, self._combine_references(self._rows["search"])[0])
-
-    def write_preview(self) -> None:
-        assert self._request.labelled is not None
-        expected, _ = self._combine_references(self._rows["search"])
-        names = [spec.name for spec in self._scored.outputs]
-        np.save(self._request.folder / "preview.npy", expected[names.index(self._request.labelled.name)])
 
     def search_precisions(self) -> OptimizationReport:
         self._try_precisions()
@@ -193,41 +178,21 @@ class _Optimization:
         return self._agreement.measure_error(expected, actual) + _TIE_BREAK * (own or 0.0)
 
     def _limit_test_rows(self, steps: Sequence[Configuration], min_multiple: int) -> None:
-        needed = count_test_rows_needed(self._request.agreement)
         seconds = sum(variant.seconds for variant in {*self._references, *self._list_variants(*steps)})
         seconds *= len(self._list_member_rows(self._rows["search"])) / len(self._rows["search"])
-        affordable = int(_TEST_SECONDS * len(self._config.devices) / seconds) // needed * needed
-        limit = self._request.max_rows or max(affordable, min_multiple * needed)
-        self._rows["test"] = self._rows["test"][: limit if steps else 0]
+        self._keep_test_rows(steps, int(_TEST_SECONDS * len(self._config.devices) / seconds), min_multiple)
 
     def _test(self, steps: Sequence[Configuration], *, measures_all: bool) -> list[HeldOutDecision]:
-        """Test the steps in order, until the test ends. With `measures_all`, the others are measured too."""
         if not steps:
             return []
         rows = self._rows["test"]
         self._runner.require(self._references, self._list_member_rows(rows), "testing FP32")
-        labels = None
-        if self._request.labelled is not None:
-            labels = Labels(self._request.labelled, np.load(self._request.folder / "truth.npy")[rows])
-        expected, _ = self._combine_references(rows)
-        test = HeldOutTest(self._scored, self._agreement, self._request.agreement, expected, labels)
+        test = self._create_test()
         if measures_all:
             self._runner.measure(
                 self._list_variants(*steps), self._list_member_rows(rows), "testing the other precisions"
             )
-
-        @functools.cache
-        def measure_step(index: int) -> HeldOutComparison | None:
-            return self._test_step(test, steps[index], f"testing candidate {index + 1} of {len(steps)}")
-
-        verdicts = judge_steps(map(measure_step, range(len(steps))), self._request.agreement)
-        results: list[HeldOutDecision] = []
-        for index in range(len(steps)):
-            is_tested = index < len(verdicts)
-            result = HeldOutDecision(verdict=verdicts[index] if is_tested else "untested")
-            outcome = measure_step(index) if is_tested or measures_all else None
-            results.append(result if outcome is None else {**result, **outcome.describe()})
-        return results
+        return self._judge_steps(test, steps, measures_all=measures_all)
 
     def _test_step(self, test: HeldOutTest, step: Configuration, activity: str) -> HeldOutComparison | None:
         variants = self._list_variants(step)
@@ -236,16 +201,10 @@ class _Optimization:
             return None
         return test.measure(step, self._combine(step, self._rows["test"])[0])
 
-    def _list_variants(self, *steps: Configuration) -> list[Variant]:
-        """Return the distinct variants of some configurations; for one, in the order of its members."""
-        variants = (self._choices[member][variant] for step in steps for member, variant in step.kept.items())
-        return list(dict.fromkeys(variants))
-
     def _list_member_rows(self, rows: Array) -> Array:
         return rows if self._items is None else self._items.list_rows(rows)
 
     def _combine(self, step: Configuration | None, rows: Array) -> tuple[Outputs, Array]:
-        """Return the results and each member's share of the rows. Without a step, they are those of FP32."""
         key = step, rows.tobytes()
         if key in self._item_results:
             return self._item_results[key]
@@ -261,109 +220,3 @@ class _Optimization:
             self._item_results[key] = self._items.combine(rows, outputs), np.ones(len(variants))
         self._check_labelled_shape(self._item_results[key][0])
         return self._item_results[key]
-
-    def _check_labelled_shape(self, results: Outputs) -> None:
-        labelled = self._request.labelled
-        for spec, values in zip(self._scored.outputs, results, strict=True):
-            is_labelled = labelled is not None and spec.name == labelled.name
-            if is_labelled and values.dtype == object:
-                raise DataError(f"--labels: result '{spec.name}' differs in shape between items; omit them")
-
-    def _combine_references(self, rows: Array) -> tuple[Outputs, Array]:
-        return self._combine(None, rows)
-
-    def _report(self, steps: Sequence[Configuration], tests: Sequence[HeldOutDecision]) -> OptimizationReport:
-        _, loads = self._combine_references(self._rows["test" if steps else "search"])
-        full = _describe_cost(self._references, loads)
-        candidates = [self._describe_step(step, test, full) for step, test in zip(steps, tests, strict=True)]
-
-        best = choose_step([test["verdict"] for test in tests])
-        chosen = self._references if best is None else self._list_variants(steps[best])
-        report: OptimizationReport = {
-            **self._describe_terms(),
-            **full,
-            "speedup": 1.0,
-            "agreement": 1.0,
-            "agreementLowerBound": 1.0,
-            "fp32SecondsPerRow": full["secondsPerRow"],
-            "fp32MemoryBytes": full["memoryBytes"],
-            "members": [_describe_member(own, chosen) for own in self._variants],
-            "candidates": candidates,
-            "chosen": best,
-        }
-        if best is not None:
-            _adopt_candidate(report, candidates[best])
-        elif tests and "metric" in tests[0]:
-            report["metric"] = tests[0]["metric"] | {"optimized": tests[0]["metric"]["fp32"]}
-        return report
-
-    def _describe_terms(self) -> SearchTerms:
-        measures = {spec.name: select_result_measure(self._scored, spec) for spec in self._scored.outputs}
-        unknown = {x.member.name: x.results.unknown_categories for x in self._references if x.results is not None}
-        return {
-            "rows": {"given": self._request.rows} | {name: len(rows) for name, rows in self._rows.items()},
-            "targetAgreement": self._request.agreement,
-            "confidence": CONFIDENCE,
-            "tolerance": self._request.tolerance,
-            "measures": {name: measure for name, measure in measures.items() if measure},
-            "unknownCategories": {name: counts for name, counts in unknown.items() if counts},
-        }
-
-    def _describe_step(self, step: Configuration, test: HeldOutDecision, full: Cost) -> CandidateReport:
-        variants = self._list_variants(step)
-        _, loads = self._combine(step, self._rows["test" if "agreement" in test else "search"])
-        cost = _describe_cost(variants, loads)
-        description: CandidateReport = {
-            "precisions": {x.member.name: x.name for x in variants},
-            **cost,
-            "speedup": full["secondsPerRow"] / cost["secondsPerRow"],
-            **test,
-        }
-        if step.stages:
-            load_of = dict(zip(step.kept, loads.tolist(), strict=True))
-            description["cascade"] = {
-                "stages": list(map(list, self._simulator.name_stages(step))),
-                "thresholds": list(step.thresholds),
-                "thresholdsOf": step.certainty.value,
-                "reached": [round(load_of[stage[0]], 4) for stage in step.stages],
-            }
-        return description
-
-
-def _adopt_candidate(report: OptimizationReport, candidate: CandidateReport) -> None:
-    """Replace the figures of FP32 with those of the chosen candidate."""
-    for key in ("secondsPerRow", "speedup", "agreement", "agreementLowerBound"):
-        report[key] = candidate[key]
-    report["memoryBytes"] = candidate["memoryBytes"]
-    if "cascade" in candidate:
-        report["cascade"] = candidate["cascade"]
-    if "metric" in candidate:
-        report["metric"] = candidate["metric"]
-
-
-def _describe_cost(variants: Sequence[Variant], loads: Array) -> Cost:
-    """Return the device time per row, in a cascade for the rows that reach each member, and the memory."""
-    seconds = float(loads @ [variant.seconds for variant in variants])
-    return {"secondsPerRow": seconds, "memoryBytes": sum(variant.memory_bytes for variant in variants)}
-
-
-def _describe_member(variants: Sequence[Variant], chosen: Sequence[Variant]) -> MemberReport:
-    """Describe a member's variants, and the chosen one. Its `variant` is None if it is dropped."""
-    own = next((variant for variant in variants if variant in chosen), None)
-    member = (own or variants[0]).member
-    return {
-        "name": member.name,
-        "variant": None if own is None else own.name,
-        "precision": member.precision.value,
-        "calibration": member.calibration,
-        "variants": [_describe_variant(variant) for variant in variants],
-    }
-
-
-def _describe_variant(variant: Variant) -> VariantReport:
-    description: VariantReport = {"name": variant.name}
-    if variant.results is not None:
-        description |= {"secondsPerRow": variant.seconds, "memoryBytes": variant.memory_bytes}
-    if variant.skipped:
-        description["skipped"] = variant.skipped
-    return description

@@ -63,14 +63,16 @@ def render_optimization_html(name: str, report: OptimizationReport) -> str:
 
 def describe_result(report: OptimizationReport) -> str:
     """Return one sentence with the speed-up, the agreement and its bound, and the score on the labels."""
+    reference = _name_reference(report)
     if not report["candidates"]:
         return "Nothing that was searched makes this ensemble clearly faster on this machine."
     if report["chosen"] is None:
-        return f"FP32 stays: nothing faster is shown to reach an agreement of {report['targetAgreement']:g}."
+        subject = reference[0].upper() + reference[1:]
+        return f"{subject} stays: nothing faster is shown to reach an agreement of {report['targetAgreement']:g}."
     rows = report["candidates"][report["chosen"]]["rows"]
     sentence = (
-        f"{report['speedup']:.2f}x as fast as FP32: {_format_share(report['agreement'])} of {rows:,} test rows agree "
-        f"(at least {_format_share(report['agreementLowerBound'])} of new rows, with {report['confidence']:.0%} "
+        f"{report['speedup']:.2f}x as fast as {reference}: {_format_share(report['agreement'])} of {rows:,} test rows "
+        f"agree (at least {_format_share(report['agreementLowerBound'])} of new rows, with {report['confidence']:.0%} "
         "confidence)"
     )
     if "metric" not in report:
@@ -78,7 +80,11 @@ def describe_result(report: OptimizationReport) -> str:
     metric = report["metric"]
     optimized = format_score(metric["name"], metric["optimized"])
     full = format_score(metric["name"], metric["fp32"])
-    return f"{sentence}, and {get_metric_title(metric['name'])} is {optimized}, against {full} in FP32."
+    return f"{sentence}, and {get_metric_title(metric['name'])} is {optimized}, against {full} in {reference}."
+
+
+def _name_reference(report: OptimizationReport) -> str:
+    return report.get("reference", "FP32")
 
 
 def _to_html(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -91,12 +97,12 @@ def _draw_candidates(report: OptimizationReport) -> str:
 
     def draw(axes: Axes) -> None:
         axes.axhline(100 * report["targetAgreement"], color=MUTED, linestyle="--", label="target")
-        axes.plot([100], [100], "D", color=MUTED, label="FP32")
+        axes.plot([100], [100], "D", color=MUTED, label=_name_reference(report))
         for entries, marker, color, label in ((measured, ".", PRIMARY, "candidates"), (chosen, "o", ACCENT, "chosen")):
             if entries:
                 costs = [100 / entry["speedup"] for entry in entries]
                 axes.plot(costs, [100 * entry["agreement"] for entry in entries], marker, color=color, label=label)
-        axes.set_xlabel("Device time (% of FP32)")
+        axes.set_xlabel(f"Device time (% of {_name_reference(report)})")
         axes.set_ylabel("Agreement on the test rows (%)")
         axes.set_xlim(left=0)
 
@@ -171,11 +177,12 @@ def _list_details(report: OptimizationReport) -> Iterator[str]:
         return
     terms = {"tolerance": report["tolerance"], "rest": 1 - report["tolerance"]}
     conditions = (f"'{name}' {_MEASURES[measure].format(**terms)}" for name, measure in report["measures"].items())
-    yield f"A row agrees with FP32 if {format_names(conditions)}."
-    yield f"Rows: {rows['calibration']:,} to calibrate, {rows['search']:,} to search, {rows['test']:,} others to test."
+    yield f"A row agrees with {_name_reference(report)} if {format_names(conditions)}."
+    calibration = f"{rows['calibration']:,} to calibrate, " if rows["calibration"] else ""
+    yield f"Rows: {calibration}{rows['search']:,} to search, {rows['test']:,} others to test."
     skipped = rows["test"] - candidates[0].get("rows", rows["test"])
     if skipped:
-        yield f"{skipped:,} test rows have NaN in FP32, and are not counted."
+        yield f"{skipped:,} test rows have NaN in {_name_reference(report)}, and are not counted."
     if report["chosen"] is not None:
         yield (
             "Speeds are the members' device time, without the server's overhead. The members need "

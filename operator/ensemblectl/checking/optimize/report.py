@@ -64,6 +64,8 @@ class SearchTerms(TrialReport):
     confidence: float
     tolerance: float
     measures: dict[str, str]
+    reference: NotRequired[str]
+    """What stands in the place of FP32."""
     searched: NotRequired[list[str]]
     notSearched: NotRequired[dict[str, str]]
     metric: NotRequired[MetricScores]

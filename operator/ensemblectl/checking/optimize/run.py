@@ -12,11 +12,16 @@ import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_runtime.commands.base import parse_request
-from ensemble_runtime.config import Member, RuntimeConfig, features
+from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig, features
 from ensemble_runtime.config.combining.rules import rule_traits
-from ensemble_runtime.config.transforms.spec import has_postprocess, keeps_outputs
-from ensemble_runtime.errors import DataError
-from ensemblectl.checking.optimize.commands import OPTIMIZE, OptimizationRequest
+from ensemble_runtime.config.transforms.spec import (
+    has_postprocess,
+    keeps_outputs,
+    list_gpu_bound_members,
+    list_module_members,
+)
+from ensemble_runtime.errors import DataError, DeviceUnavailableError
+from ensemblectl.checking.optimize.commands import OPTIMIZE, OptimizationRequest, ProgramTrials
 from ensemblectl.checking.optimize.optimized_manifest import check_saved_results, write_optimization
 from ensemblectl.checking.optimize.report import OptimizationReport
 from ensemblectl.checking.tuning.client import MAX_ROW_BYTES, build_config, drop_cascade, prepare_request, run_command
@@ -24,7 +29,7 @@ from ensemblectl.checking.tuning.search_scope import SearchedParts, find_scope
 from ensemblectl.checking.tuning.stored_outputs import mark_optimized
 from ensemblectl.data.annotations import BoxLabels
 from ensemblectl.data.inputs import DataOptions
-from ensemblectl.data.item_rows import ItemRows, run_split, split_items, write_items
+from ensemblectl.data.item_rows import ItemRows, count_items, run_split, split_items, write_items
 from ensemblectl.data.labels import Arrays, HeldOutSet, read_held_out, with_item_outputs
 from ensemblectl.util.choices import SearchPart
 from ensemblectl.util.manifests.files import read_manifest
@@ -86,7 +91,9 @@ def optimize_ensemble(file: Path, options: OptimizeOptions) -> Optimization:
     replaces_cascade = scope is not None and SearchPart.CASCADE in scope.searched
     config = build_config(drop_cascade(ensemble) if replaces_cascade else ensemble)
     with tempfile.TemporaryDirectory() as name:
-        if compares_items:
+        if _runs_program_on_gpu(ensemble.spec, config):
+            fields = _prepare_program(ensemble.spec, config, held_out.arrays, Path(name))
+        elif compares_items:
             fields = _prepare_items(ensemble.spec, config, held_out.arrays, Path(name))
         else:
             fields = dict(prepare_request(config, held_out.arrays, Path(name)))
@@ -108,6 +115,32 @@ def optimize_ensemble(file: Path, options: OptimizeOptions) -> Optimization:
 def _compares_items(spec: EnsembleSpec) -> bool:
     """Return whether the user's code computes the results, so that agreeing rows do not imply agreeing results."""
     return has_postprocess(spec) or not rule_traits(spec.combination.rule).combines
+
+
+def _runs_program_on_gpu(spec: EnsembleSpec, config: RuntimeConfig) -> bool:
+    """Return whether a GPU of this machine would run a saved program's own modules.
+
+    Raises:
+        DeviceUnavailableError: The members have no precision other than the program's own without one.
+    """
+    gpus = {device.name for device in config.devices if device.kind is DeviceKind.GPU}
+    gpu_members = {cell.member for cell in config.cells if cell.device in gpus}
+    bound_members = list_gpu_bound_members(spec)
+    if gpu_members.intersection([*list_module_members(spec), *bound_members]):
+        return True
+    if bound_members:
+        raise DeviceUnavailableError(
+            "the program was saved on a GPU, and its precisions apply only there; run `optimize` on a machine with one"
+        )
+    return False
+
+
+def _prepare_program(spec: EnsembleSpec, config: RuntimeConfig, items: Arrays, folder: Path) -> dict[str, Any]:
+    """Write the items, and return the fields of a request that runs the whole program on them."""
+    split = write_items(spec, items, folder, max_bytes=_MAX_ITEM_BYTES)
+    program = ProgramTrials(samples=None if spec.verification is None else spec.verification.source)
+    rows = sum(map(count_items, split.batches))
+    return {"config": config, "folder": folder, "rows": rows, "items": split, "program": program}
 
 
 def _read_ensemble(file: Path, options: OptimizeOptions) -> tuple[InferenceEnsemble, SearchedParts | None]:

@@ -22,6 +22,24 @@ from ensemble_runtime.programs.transforms.base import Tensors, slice_rows, take_
 from ensemble_runtime.programs.transforms.chain import count_rows
 from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
 from ensemble_runtime.programs.transforms.validation import conform_tensors
+from ensemblectl.data.item_rows import count_items
+
+
+class ItemReader:
+    """Reads any of the items that `write_items` has written."""
+
+    def __init__(self, batches: Sequence[ItemBatch], specs: Sequence[ItemSpec]) -> None:
+        self._batches = batches
+        self._specs = specs
+        self._starts = np.cumsum([0, *map(count_items, batches)])
+        self.count = int(self._starts[-1])
+
+    def read_batches(self, items: Array) -> Iterator[tuple[Tensors, Array, Array]]:
+        """Yield the inputs of each batch that has some of the items, with those items and their positions in it."""
+        batches = np.searchsorted(self._starts, items, side="right") - 1
+        for batch in np.unique(batches):
+            own_items = items[batches == batch]
+            yield read_items(self._batches[batch], self._specs), own_items, own_items - self._starts[batch]
 
 
 class ItemCombiner:
@@ -32,18 +50,13 @@ class ItemCombiner:
         self._request = request
         self._row_items = row_items
         self._chain = load_chain(request, fetch_transform_files(request, cache))
-        self._batch_starts = np.cumsum([0, *map(_count_items, request.batches)])
-        self._row_counts = np.bincount(row_items, minlength=self._batch_starts[-1])
+        self._reader = ItemReader(request.batches, self._chain.signature.inputs)
+        self._row_counts = np.bincount(row_items, minlength=self._reader.count)
         self._skips_preprocessing = has_postprocess(request) and len(request.transforms) == 1
         self.outputs = tuple(spec for spec in self._chain.signature.outputs if not spec.on_request)
         """The specs of the results."""
         if has_postprocess(request):
-            self.outputs = tuple(map(_declare_decision, self.outputs))
-
-    def declare_results(self, config: RuntimeConfig) -> RuntimeConfig:
-        """Return an ensemble with the results as its outputs. Its rule implies nothing about them."""
-        combination = Combination(predictions=Predictions.VALUES)
-        return config.model_copy(update={"outputs": self.outputs, "combination": combination})
+            self.outputs = tuple(map(declare_decision, self.outputs))
 
     def list_rows(self, items: Array) -> Array:
         """Return all rows of some items, in ascending order."""
@@ -70,18 +83,13 @@ class ItemCombiner:
 
     def _replay(self, items: Array, stored: Tensors) -> Outputs:
         results = list(self._compute_results(np.sort(items), _Replay(stored)))
-        positions = np.argsort(np.argsort(items))
-        return [_join_results(spec.name, results)[positions] for spec in self.outputs]
+        return arrange_results(items, results, self.outputs)
 
     def _compute_results(self, items: Array, replay: _Replay) -> Iterator[Tensors]:
         chain = self._chain
-        batches = np.searchsorted(self._batch_starts, items, side="right") - 1
-        for batch in np.unique(batches):
-            inputs = read_items(self._request.batches[batch], chain.signature.inputs)
-            chosen = items[batches == batch] - self._batch_starts[batch]
+        for inputs, own_items, chosen in self._reader.read_batches(items):
             if self._skips_preprocessing:
-                row_counts = self._row_counts[items[batches == batch]]
-                yield from self._merge_rows(select_rows(inputs, chosen), row_counts, replay)
+                yield from self._merge_rows(select_rows(inputs, chosen), self._row_counts[own_items], replay)
                 continue
             if chain.is_batched:
                 steps = chain.list_step_inputs({name: values[chosen] for name, values in inputs.items()})
@@ -122,13 +130,21 @@ class _Replay:
         return {name: values.copy() for name, values in slice_rows(self._outputs, start, count).items()}
 
 
-def _declare_decision(spec: ItemSpec) -> ItemSpec:
+def declare_results(config: RuntimeConfig, outputs: Sequence[ItemSpec]) -> RuntimeConfig:
+    """Return an ensemble with the results of items as its outputs. Its rule implies nothing about them."""
+    combination = Combination(predictions=Predictions.VALUES)
+    return config.model_copy(update={"outputs": tuple(outputs), "combination": combination})
+
+
+def declare_decision(spec: ItemSpec) -> ItemSpec:
     """Have integers compared as classes. Within a tolerance, class 500 would agree with class 501."""
     return spec.model_copy(update={"rule": Rule.HARD_VOTE}) if spec.labels and spec.kind is None else spec
 
 
-def _count_items(batch: ItemBatch) -> int:
-    return 1 if batch.files else len(np.load(next(iter(batch.arrays.values())), mmap_mode="r"))
+def arrange_results(items: Array, results: Sequence[Tensors], outputs: Sequence[ItemSpec]) -> Outputs:
+    """Return the outputs of some items in their order, given batches of their results in ascending order."""
+    positions = np.argsort(np.argsort(items))
+    return [_join_results(spec.name, results)[positions] for spec in outputs]
 
 
 def _join_results(name: str, results: Sequence[Tensors]) -> Array:

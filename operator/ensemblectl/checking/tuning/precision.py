@@ -29,36 +29,39 @@ def count_test_rows_needed(agreement: float) -> int:
     return math.ceil(math.log(1 - CONFIDENCE) / math.log(agreement))
 
 
-def count_rows_needed(agreement: float, *, is_joint: bool) -> int:
+def count_rows_needed(agreement: float, *, is_joint: bool, calibrates: bool = True) -> int:
     """Return the fewest rows that leave enough for the test."""
     needed = count_test_rows_needed(agreement)
-    return next(total for total in count(needed) if total - _count_untested_rows(total, is_joint) >= needed)
+    return next(total for total in count(needed) if total - _count_untested_rows(total, is_joint, calibrates) >= needed)
 
 
-def _count_calibration_rows(total: int) -> int:
+def _count_sample_rows(total: int) -> int:
     return min(max(total // _SAMPLE_DIVISOR, _MIN_SAMPLE_ROWS), _MAX_SAMPLE_ROWS)
 
 
-def _count_untested_rows(total: int, is_joint: bool) -> int:
+def _count_untested_rows(total: int, is_joint: bool, calibrates: bool) -> int:
     joint = min(total // _JOINT_DIVISOR, _MAX_JOINT_ROWS) if is_joint else 0
-    return max(2 * _count_calibration_rows(total), joint)
+    samples = 2 if calibrates else 1
+    return max(samples * _count_sample_rows(total), joint)
 
 
-def split_rows(rows: int, agreement: float, max_rows: int | None = None, *, is_joint: bool = False) -> dict[str, Array]:
+def split_rows(
+    rows: int, agreement: float, max_rows: int | None = None, *, is_joint: bool = False, calibrates: bool = True
+) -> dict[str, Array]:
     """Return disjoint random sets of row indices for `calibration`, `search` and `test`, the same for any target.
 
     Raises:
         DataError: Too few rows remain for the test.
     """
     order = np.random.default_rng(0).permutation(rows)[:max_rows]  # data is often sorted by class
-    untested = _count_untested_rows(len(order), is_joint)
+    untested = _count_untested_rows(len(order), is_joint, calibrates)
     if len(order) - untested < count_test_rows_needed(agreement):
-        least = count_rows_needed(agreement, is_joint=is_joint)
+        least = count_rows_needed(agreement, is_joint=is_joint, calibrates=calibrates)
         raise DataError(
             f"{'data' if len(order) == rows else '--max-rows'}: {len(order):,} rows are too few to establish an "
             f"agreement of {agreement:g}; use at least {least:,}, better {3 * least:,}, or lower --agreement"
         )
-    bounds = [_count_calibration_rows(len(order)), untested]
+    bounds = [_count_sample_rows(len(order)) if calibrates else 0, untested]
     return dict(zip(("calibration", "search", "test"), np.split(order, bounds), strict=True))
 
 

@@ -78,7 +78,8 @@ def optimize(
 
     Tries BF16, FP16 and calibrated INT8 for each member, and with --search also fewer members and a cascade. Tests the
     combined output on held-out rows, with 95% confidence. The members' outputs are kept, so another target is fast.
-    Precisions or a cascade that --search excludes stay as they are, and count against the agreement.
+    Precisions or a cascade that --search excludes stay as they are, and count against the agreement. The modules of a
+    saved program on a GPU are tried in TF32, FP16 and BF16, against the program's own precision.
 
     [bold]Examples[/]
 

@@ -93,11 +93,7 @@ def _measure_sizes(
     """Yield the cost of each useful size that fits the GPU. The smallest one must fit."""
     example = hosted.list_examples()[0]
     call_rows = max(1, example.count_rows())
-    tester = hosted.create_runner(member, max(sizes))
-    with tester.use_stream():
-        tester.call_eagerly(example)
-        tester.test_rows(example)
-    can_batch = bool(tester.get_traits(example).has_independent_rows)
+    can_batch = can_share_batches(hosted.create_runner(member, max(sizes)), example)
 
     seconds: dict[int, float] = {}
     by_rows: dict[int, tuple[float, int]] = {}
@@ -106,7 +102,7 @@ def _measure_sizes(
         try:
             if rows not in by_rows:
                 batch = example if rows == call_rows else example.repeat_first_row(rows)
-                by_rows[rows] = _measure_batch(hosted.create_runner(member, rows), batch)
+                by_rows[rows] = measure_batch(hosted.create_runner(member, rows), batch)
         except Exception as error:  # the module may raise anything
             if not seconds or not is_out_of_memory(error):
                 raise
@@ -124,7 +120,15 @@ def _measure_sizes(
             return
 
 
-def _measure_batch(runner: ModuleRunner, batch: Tree) -> tuple[float, int]:
+def can_share_batches(runner: ModuleRunner, example: Tree) -> bool:
+    """Return whether an executor would join calls such as this one."""
+    with runner.use_stream():
+        runner.call_eagerly(example)
+        runner.test_rows(example)
+    return bool(runner.get_traits(example).has_independent_rows)
+
+
+def measure_batch(runner: ModuleRunner, batch: Tree) -> tuple[float, int]:
     """Return the seconds of a batch that is on the GPU, and the bytes that its cell needs beside the weights."""
     import torch
 

@@ -1,4 +1,4 @@
-"""Stands in for the members of a saved `predict` with outputs that were computed earlier. It does no I/O."""
+"""Stands in for the members of a saved `predict` with earlier outputs, or with its own methods. It does no I/O."""
 
 from __future__ import annotations
 
@@ -9,6 +9,18 @@ from ensemble_runtime.checks.results import decode_texts
 from ensemble_runtime.checks.tolerances import COMPILED_HALF, FP32
 from ensemble_runtime.programs.transforms.base import Tensors
 from ensemble_runtime.programs.transforms.worker_interface import CallSample, MemberCall, Members, Place, are_equal_rows
+
+
+class OwnMethods(Members):
+    """Leaves every call to the model's own method, without converting its arguments."""
+
+    def choose_place(self, member: str, size: int) -> Place:
+        """See `Members.choose_place`."""
+        return Place.OWN_METHOD
+
+    def predict(self, call: MemberCall) -> Tensors:
+        """See `Members.predict`."""
+        return {}
 
 
 class KnownOutputs(Members):
