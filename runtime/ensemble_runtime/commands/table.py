@@ -12,6 +12,7 @@ from ensemble_runtime.commands.base import CACHE, Command, Option
 from ensemble_runtime.commands.messages import profiling
 from ensemble_runtime.commands.messages.fetch import FetchedFile, FetchProgress, FetchRequest
 from ensemble_runtime.commands.messages.frames import FramesRequest
+from ensemble_runtime.commands.messages.own_code import OwnCodeRate, OwnCodeRequest
 from ensemble_runtime.commands.messages.partition import PartitionProgress, PartitionReport
 from ensemble_runtime.commands.messages.profiles import MemberRecord, ProfilingProgress, TransformRecord
 from ensemble_runtime.commands.messages.replay import ReplayRequest
@@ -115,6 +116,11 @@ REPLAY = Command(
     "replay", "run the transforms on stored requests",
     "ensemble_runtime.commands.replay:replay_requests",
     ReplayRequest, StepMismatch, (CACHE,),
+)
+OWN_CODE = Command(
+    "own-code", "time a saved program without a server",
+    "ensemble_runtime.commands.own_code:measure_own_code",
+    OwnCodeRequest, OwnCodeRate, (CACHE,),
 )
 FRAMES = Command(
     "frames", "run a vectorized function on tables",

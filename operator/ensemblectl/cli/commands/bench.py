@@ -24,6 +24,17 @@ def bench(
     data: Annotated[
         Path | None, typer.Option(help="Rows or files of which the first few are sent in turn. Default: random rows.")
     ] = None,
+    own_code: Annotated[
+        bool,
+        typer.Option(
+            "--own-code",
+            help="For the manifest of a saved program: also run its own code without a server, and compare the rates "
+            "and the results. Without --data, both get the stored records.",
+        ),
+    ] = False,
+    processes: Annotated[
+        int, typer.Option(min=1, max=64, help="With --own-code, the processes that it runs in, after one alone.")
+    ] = 4,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Run a load test against a running ensemble, and report throughput and latency.
@@ -37,22 +48,19 @@ def bench(
         ensemblectl bench http://127.0.0.1:8000
 
         ensemblectl bench http://127.0.0.1:8000 -c 8 -r 64 -s 10 -o json
-    """
-    run_bench(address, port, connections=connections, rows=rows, seconds=seconds, data=data, output=output)
 
-
-def run_bench(
-    address: str, port: int, *, connections: int, rows: int, seconds: float, data: Path | None, output: OutputFormat
-) -> None:
-    """Run a load test against a server, and print throughput and latency.
-
-    Raises:
-        EnsembleError: The server is unreachable or returned an error.
+        ensemblectl bench saved/ensemble.yaml --own-code -c 64
     """
     from ensemblectl.clients.gateway.load_generator import LoadOptions
     from ensemblectl.clients.gateway.server import resolve_server
-    from ensemblectl.running.local.benchmark import benchmark_server, render_benchmark
+    from ensemblectl.running.local.benchmark import benchmark_program, benchmark_server, render_benchmark
+    from ensemblectl.running.local.own_code import read_program_spec
 
+    load = LoadOptions(connections, rows, seconds)
+    spec = read_program_spec(address) if own_code else None
     server = resolve_server(address, port)
-    document = benchmark_server(server, LoadOptions(connections, rows, seconds), data)
+    if spec is None:
+        document = benchmark_server(server, load, data)
+    else:
+        document = benchmark_program(server, spec, load, data, processes)
     emit(output, document, lambda: render_benchmark(server, document))

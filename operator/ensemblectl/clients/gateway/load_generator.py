@@ -27,7 +27,7 @@ from ensemblectl.clients.gateway.unknown_categories import UnknownCategories
 from ensemblectl.errors import ServerRefusedError
 
 _WARM_UP_RATIO = 0.2
-_MAX_DISTINCT_REQUESTS, _MAX_REQUEST_BYTES = 8, 32 * 2**20
+MAX_DISTINCT_REQUESTS, _MAX_REQUEST_BYTES = 8, 32 * 2**20
 """Limits on the distinct requests that are sent in turn. So few rows do not trigger cascade drift detection."""
 _VARIABLE_DIMENSION = 16
 _TEXT_BYTES = 256
@@ -167,7 +167,7 @@ def _build_requests(server: ServedModel, rows: int, inputs: Arrays | None) -> li
         return encode_request(server, inputs, np.arange(seed * rows, (seed + 1) * rows) % total, {})
 
     first = request(0)
-    return [first, *map(request, range(1, min(_MAX_DISTINCT_REQUESTS, _MAX_REQUEST_BYTES // len(first))))]
+    return [first, *map(request, range(1, min(MAX_DISTINCT_REQUESTS, _MAX_REQUEST_BYTES // len(first))))]
 
 
 async def _send(server: ServedModel, requests: Iterator[bytes], recorder: _Recorder) -> None:
@@ -184,7 +184,7 @@ async def _send(server: ServedModel, requests: Iterator[bytes], recorder: _Recor
             else:
                 recorder.record(sent, time.perf_counter())
                 # The requests repeat, so decoding later responses would only slow the load.
-                if recorder.responses <= _MAX_DISTINCT_REQUESTS and not recorder.unknown_categories:
+                if recorder.responses <= MAX_DISTINCT_REQUESTS and not recorder.unknown_categories:
                     result = decode_response(response.body, response.header_length, server.file_outputs)
                     recorder.unknown_categories = result.unknown_categories
 

@@ -25,7 +25,7 @@ from ensemblectl.clients.host.libraries import Libraries
 
 _Part = TypeVar("_Part")
 _OWN_PACKAGES = ("ensemble_runtime.", "ensemblectl.")
-_COMMANDS_WITHOUT_MODELS = ("devices", "evaluate", "fetch", "resolve")
+_COMMANDS_WITHOUT_MODELS = ("devices", "evaluate", "fetch", "own-code", "resolve")
 _ISOLATED_COMMANDS = ("doctor", "probe", "profile-transforms")
 """These check whether libraries can be imported, or measure the memory that this takes."""
 _FORMATS_WITHOUT_SKLEARN = {ModelFormat.LIGHTGBM, ModelFormat.XGBOOST, ModelFormat.ONNX}

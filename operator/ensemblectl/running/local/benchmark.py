@@ -9,20 +9,25 @@ from typing import Any
 
 from rich.console import Group, RenderableType
 
+from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.clients.gateway.inference import Arrays, is_ragged, validate_inputs
-from ensemblectl.clients.gateway.load_generator import PHOTO_SIZE, LoadOptions, generate_load
+from ensemblectl.clients.gateway.load_generator import MAX_DISTINCT_REQUESTS, PHOTO_SIZE, LoadOptions, generate_load
 from ensemblectl.clients.gateway.server import ServedModel, cascade_counts, list_tuning_members
 from ensemblectl.data.files import find_sources
 from ensemblectl.data.inputs import DataOptions, read_inputs
 from ensemblectl.data.items import list_items, to_file_inputs
 from ensemblectl.errors import ServerRefusedError
+from ensemblectl.running.local.own_code import compare_with_own_code
+from ensemblectl.running.local.stored_records import read_stored_inputs
 from ensemblectl.util.messages import format_duration, format_names, note, progress, warn
 from ensemblectl.util.reports.terminal import titled_table
 
 _MAX_TUNING_SECONDS = 600.0
 _POLL_SECONDS = 0.2
+_MAX_OWN_RECORDS = 64
+"""Each process of the own code runs them all before it is timed."""
 
 
 def benchmark_server(server: ServedModel, load: LoadOptions, data: Path | None = None) -> dict[str, Any]:
@@ -31,11 +36,34 @@ def benchmark_server(server: ServedModel, load: LoadOptions, data: Path | None =
     Raises:
         EnsembleError: The server is unreachable or returned an error.
     """
+    return _run_load_test(server, load, None if data is None else _read_rows(server, data))
+
+
+def benchmark_program(
+    server: ServedModel, spec: EnsembleSpec, load: LoadOptions, data: Path | None, processes: int
+) -> dict[str, Any]:
+    """Like `benchmark_server`, with a saved program's own code afterwards. By default, both get its stored records.
+
+    Raises:
+        EnsembleError: There are no records, or the server or the program has failed.
+    """
+    count = min(MAX_DISTINCT_REQUESTS * load.rows, _MAX_OWN_RECORDS)
+    inputs = read_stored_inputs(spec, count) if data is None else _read_rows(server, data)
+    if inputs is None:
+        raise DataError("--own-code: the manifest has no `verification` with records; pass some with --data")
+    records, _ = validate_inputs(server, {name: values[:count] for name, values in inputs.items()})
+    document = _run_load_test(server, load, records)
+    own_code = compare_with_own_code(spec, server, records, rows=load.rows, processes=processes, seconds=load.seconds)
+    return document | {"ownCode": own_code}
+
+
+def _run_load_test(server: ServedModel, load: LoadOptions, inputs: Arrays | None) -> dict[str, Any]:
     if load.rows > server.max_rows:
         raise DataError(
             f"--rows: got {load.rows}, expected at most {server.max_rows}, the server's limit for one request"
         )
-    inputs = None if data is None else _read_rows(server, data, load)
+    if load.rows > 1 and inputs is not None and any(map(is_ragged, inputs.values())):
+        raise DataError("--rows: the rows of --data differ in shape, and cannot share a request; pass --rows 1")
     _wait_for_tuning(server)
     rows_before, member_rows_before = cascade_counts(server)
     with progress() as bar:
@@ -45,14 +73,14 @@ def benchmark_server(server: ServedModel, load: LoadOptions, data: Path | None =
         try:
             result = generate_load(server, load, lambda share: bar.update(task, completed=share), inputs)
         except ServerRefusedError:
-            if data is None:
+            if inputs is None:
                 note("the rows were synthetic; if a model rejects them, pass your own with --data")
             raise
     rows_after, member_rows_after = cascade_counts(server)
 
-    if data is None and server.takes_files:
+    if inputs is None and server.takes_files:
         note(f"the photos were synthetic, of {PHOTO_SIZE[0]} x {PHOTO_SIZE[1]} pixels; pass your own with --data")
-    if data is None and result.unknown_categories:
+    if inputs is None and result.unknown_categories:
         columns = format_names(dict.fromkeys(column for _, column in result.unknown_categories))
         warn(f"the synthetic rows have unknown categories in {columns}; pass real rows with --data")
     document = result.document()
@@ -77,13 +105,11 @@ def _wait_for_tuning(server: ServedModel) -> None:
         time.sleep(_POLL_SECONDS)
 
 
-def _read_rows(server: ServedModel, data: Path, load: LoadOptions) -> Arrays:
+def _read_rows(server: ServedModel, data: Path) -> Arrays:
     items = list_items([str(data)], server, DataOptions())
     if items is not None:
         return to_file_inputs(items, server)
     inputs, _ = validate_inputs(server, read_inputs(find_sources(data), server, DataOptions())[0])
-    if load.rows > 1 and any(map(is_ragged, inputs.values())):
-        raise DataError("--rows: the rows of --data differ in shape, and cannot share a request; pass --rows 1")
     return inputs
 
 
@@ -109,4 +135,22 @@ def render_benchmark(server: ServedModel, result: Mapping[str, Any]) -> Renderab
         f"The predicted throughput assumes full batches, but only {in_flight} row(s) were in flight. "
         "Increase --rows to approach it."
     )
-    return Group(table, caveat) if predicted else table
+    parts = [table, caveat] if predicted else [table]
+    if "ownCode" in result:
+        parts += _render_own_code(result["ownCode"], result["rowsPerSecond"])
+    return Group(*parts)
+
+
+def _render_own_code(own_code: Mapping[str, Any], served_rate: float) -> list[RenderableType]:
+    rows = []
+    for rate in own_code["rates"]:
+        ratio = served_rate / rate["rowsPerSecond"]
+        rows.append([str(rate["processes"]), format_number(rate["rowsPerSecond"]), f"{ratio:.2f}x"])
+    parts: list[RenderableType] = [titled_table("The program's own code", ["processes", "rows/s", "server"], rows)]
+    unequal = own_code["unequalRecords"]
+    if own_code["largestDifference"] is not None:
+        records = own_code["comparedRecords"] - unequal
+        parts.append(f"Largest difference from its results: {own_code['largestDifference']:.2g}, in {records} records.")
+    if unequal:
+        parts.append(f"{unequal} of {own_code['comparedRecords']} records differ in a text, a key or a length.")
+    return parts

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_operator.api.ensemble import EnsembleSpec
@@ -43,10 +46,32 @@ def read_load_inputs(spec: EnsembleSpec) -> dict[str, NDArray[Any]] | None:
         return None
     if options.side_effects:
         raise ManifestError("--measure: the saved functions have side effects, and a trial repeats records; omit it")
-    source = find_saved_samples(spec.transforms, spec.verification)
-    requests = () if source is None else read_samples(fetch_samples_file(source), max_requests=1).requests
-    if not requests:
+    inputs = read_stored_inputs(spec, max_requests=1)
+    if inputs is None:
         raise ManifestError(
             "--measure: saved functions need the records of `verification`; restore it, or omit the flag"
         )
-    return to_client_inputs(requests[0], spec)
+    return inputs
+
+
+def read_stored_inputs(spec: EnsembleSpec, max_requests: int) -> dict[str, NDArray[Any]] | None:
+    """Return the records of the first stored requests, or None if there are none.
+
+    Raises:
+        EnsembleError: The file is missing or damaged.
+    """
+    source = find_saved_samples(spec.transforms, spec.verification)
+    if source is None:
+        return None
+    samples = read_samples(fetch_samples_file(source), max_requests=max_requests)
+    batches = [to_client_inputs(request, spec) for request in samples.requests[:max_requests]]
+    if not batches:
+        return None
+    return {name: _join_batches([batch[name] for batch in batches]) for name in batches[0]}
+
+
+def _join_batches(batches: Sequence[NDArray[Any]]) -> NDArray[Any]:
+    """Records that differ in shape become an array of arrays."""
+    if len({batch.shape[1:] for batch in batches}) == 1:
+        return np.concatenate(batches)
+    return to_object_array(itertools.chain.from_iterable(batches))

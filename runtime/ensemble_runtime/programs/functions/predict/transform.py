@@ -160,6 +160,13 @@ class PredictFunction(SavedRecordFunctions):
         if self._recognizer is not None:
             self._recognizer.attach_loaded_models()
 
+    def keep_own_devices(self) -> None:
+        """Let the code choose its devices, unless it names further GPUs. A placement would slow each operator."""
+        assert self.layout.predict is not None
+        gpu = self.layout.predict.gpu
+        if gpu is None or not gpu.uses_other_gpus:
+            self._placement = None
+
     def _read_objects(self, root: zipfile.Path) -> Mapping[str, Any]:
         assert self.layout.predict is not None
         placement = prepare_placement(self.layout.predict, self.context.device)
