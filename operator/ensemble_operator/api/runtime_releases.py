@@ -28,6 +28,7 @@ NEWER_FIELDS: Mapping[str, int] = {
     "serving.accessLog": 11,
     "transforms.options.app": 10,
     "transforms.options.app.drainMs": 11,
+    "transforms.options.app.method": 11,
     "transforms.options.app.threads": 11,
     "transforms.options.app.timeoutMs": 11,
     "transforms.options.app.workers": 11,

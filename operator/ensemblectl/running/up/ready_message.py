@@ -42,7 +42,7 @@ def _describe_own_ports(serving: Serving, url: str) -> str:
 
 def _format_app_command(serving: Serving, app: AppOptions, url: str) -> str:
     command = f"curl -s {_curl_options(serving)}{shlex.quote(url + app.path)}"
-    if not app.content_type:  # it predicts on GET
+    if app.method == "GET":
         return f"{command} -G -d NAME=VALUE"
     if app.content_type == MULTIPART_TYPE:
         return f"{command} -F FIELD=@FILE"

@@ -18,7 +18,7 @@ from pydantic import ValidationError
 
 from ensemble_runtime.config.transforms.functions import FORM_TYPE, JSON_TYPE, MULTIPART_TYPE, AppOptions
 from ensemble_runtime.programs.functions.apps.interfaces import has_app_arguments
-from ensemble_runtime.programs.functions.apps.posting import NO_BODY, AppResponseError, get_method
+from ensemble_runtime.programs.functions.apps.posting import AppResponseError
 from ensemble_runtime.programs.functions.project.entry import UI_FRAMEWORKS, describe_ui_framework, list_apps
 from ensemble_runtime.programs.functions.project.index import Entry
 from ensemblectl.data.files import read_bytes
@@ -71,13 +71,17 @@ def read_app_options(path: str | None, headers: Mapping[str, str], method: str |
     content_type = values.pop("content-type", None) or JSON_TYPE
     if (method or "POST").upper() not in ("GET", "POST"):
         raise SaveError(f"--method: got '{method}', expected GET or POST")
-    if method is not None and method.upper() == "GET":
-        content_type = NO_BODY
+    is_query = method is not None and method.upper() == "GET"
     if content_type.lower().startswith((FORM_TYPE, MULTIPART_TYPE)):
         content_type = content_type.lower().partition(";")[0].strip()
     target = re.sub(r"^https?://[^/]*", "", path.strip())
     try:
-        return AppOptions(path=f"/{target.removeprefix('/')}", content_type=content_type, headers=values)
+        return AppOptions(
+            path=f"/{target.removeprefix('/')}",
+            method="GET" if is_query else "POST",
+            content_type=JSON_TYPE if is_query else content_type,
+            headers=values,
+        )
     except ValidationError as error:
         option = "--path" if error.errors()[0]["loc"][0] == "path" else "--header"
         raise SaveError(f"{option}: it has a character that HTTP does not allow there, or is too long") from None
@@ -104,7 +108,7 @@ def read_bodies(path: Path, options: AppOptions) -> DataFiles:
         EnsembleError: The records cannot be read.
     """
     has_fields = options.posts_json or options.content_type in (FORM_TYPE, MULTIPART_TYPE)
-    if get_method(options) == "GET":
+    if options.method == "GET":
         has_fields = not _has_queries(path)
     if has_fields or path.is_dir():
         return read_data(path, is_batched=False)
@@ -126,7 +130,7 @@ def advise_on_response(error: BaseException | None, options: AppOptions | None) 
     if not isinstance(error, AppResponseError) or options is None:
         return None
     response = error.response
-    other_method = "POST" if get_method(options) == "GET" else "GET"
+    other_method = "POST" if options.method == "GET" else "GET"
     if response.status == HTTPStatus.METHOD_NOT_ALLOWED and other_method in response.find_header(b"allow"):
         return f"the route takes {other_method}, so pass --method {other_method}"
     if response.status != HTTPStatus.BAD_REQUEST or "host" in options.headers:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 from urllib.parse import quote
 
 from pydantic import Field, PlainValidator, StringConstraints, WithJsonSchema
@@ -68,6 +68,7 @@ class AppOptions(Schema):
     """The request with which `save` and the checks send a record to a web app, and the settings of its own server."""
 
     path: str = Field(pattern=r"^/[^\x00-\x1f#]*$", max_length=2048, description="The path, with any query.")
+    method: Literal["GET", "POST"] = Field("POST", description="With GET, a record is sent as the query.")
     content_type: _HeaderValue = Field(JSON_TYPE, description="The media type, which decides how a record is encoded.")
     headers: dict[_HeaderName, _HeaderValue] = Field(
         {}, max_length=32, description="Further headers. `$NAME` in a value stands for an environment variable."
@@ -88,7 +89,7 @@ class AppOptions(Schema):
     @property
     def posts_json(self) -> bool:
         """Whether a record is posted as JSON."""
-        return self.content_type.partition(";")[0].strip().endswith("json")
+        return self.method == "POST" and self.content_type.partition(";")[0].strip().endswith("json")
 
     def split_target(self) -> tuple[bytes, bytes]:
         """Return the path and the query, as a client sends them."""

@@ -15,7 +15,6 @@ from pydantic import BaseModel, ConfigDict, Field, StringConstraints, Validation
 
 from ensemble_runtime.config.transforms.functions import JSON_TYPE, FunctionsOptions
 from ensemble_runtime.errors import DataError
-from ensemble_runtime.programs.functions.apps.posting import get_method
 from ensemblectl.data.files import read_bytes
 from ensemblectl.util.messages import format_names
 
@@ -102,7 +101,7 @@ def _build_request(number: int, line: _Line, saved_headers: Mapping[str, str]) -
 
 def is_saved_route(request: Request, functions: FunctionsOptions | None) -> bool:
     """Return whether a request is one of the kind that `save` has sent."""
-    if functions is None or functions.app is None or request.method != get_method(functions.app):
+    if functions is None or functions.app is None or request.method != functions.app.method:
         return False
     path, query = (part.decode() for part in functions.app.split_target())
     own_path, _, own_query = request.target.partition("?")

@@ -19,8 +19,6 @@ from ensemble_runtime.programs.transforms.http_requests import HttpRequest
 
 _ADDRESS = ("127.0.0.1", 8000)
 _SHOWN_CHARACTERS = 300
-NO_BODY = ""
-"""The content type of an app that predicts on GET, and gets each record as the query."""
 _MARKUP = re.compile(r"<(style|script)\b.*?</\1>|<[!/a-z][^<>]*>", re.DOTALL | re.IGNORECASE)
 _MAX_PAGE_CHARACTERS = 2**16
 _MOVED_STATUSES = (301, 307, 308)
@@ -35,11 +33,6 @@ class AppResponseError(RuntimeError):
         self.response = response
 
 
-def get_method(options: AppOptions) -> str:
-    """Return the HTTP method with which an app gets a record."""
-    return "GET" if options.content_type == NO_BODY else "POST"
-
-
 class AppFunction:
     """The function of a project that is a web app."""
 
@@ -50,7 +43,7 @@ class AppFunction:
     def __call__(self, record: Any) -> Any:
         response = self.app.fetch(self._build_request(record))
         text = _decode_body(response)
-        route = f"{get_method(self._options)} {self._options.path}"
+        route = f"{self._options.method} {self._options.path}"
         if response.status in _MOVED_STATUSES:
             target = response.find_header(b"location")
             raise AppResponseError(f"{route} is redirected to {target}; pass that as --path", response)
@@ -69,7 +62,7 @@ class AppFunction:
         # A credential is the name of a variable, so that the folder does not hold it.
         headers |= {name: os.path.expandvars(value) for name, value in self._options.headers.items()}
         path, query = self._options.split_target()
-        method = get_method(self._options)
+        method = self._options.method
         if method == "GET":
             body = b""
             query = b"&".join(filter(None, [query, _encode_query(record)]))
