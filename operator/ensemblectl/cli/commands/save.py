@@ -7,6 +7,8 @@ from typing import Annotated
 
 import typer
 
+_APP_PANEL = "Web apps"
+
 
 def save(
     folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The folder to write. It names the ensemble.")],
@@ -28,25 +30,40 @@ def save(
         typer.Option("--app", metavar="MODULE:APP", help="Or your WSGI or ASGI app, as app:app or 'app:create_app()'."),
     ] = None,
     path: Annotated[
-        str | None, typer.Option(metavar="ROUTE", help="The route of --app to which each record is posted.")
+        str | None,
+        typer.Option(
+            metavar="ROUTE", help="The route of --app to which each record is posted.", rich_help_panel=_APP_PANEL
+        ),
     ] = None,
     method: Annotated[
-        str | None, typer.Option(metavar="GET|POST", help="GET sends each record as the query. Default: POST.")
+        str | None,
+        typer.Option(
+            metavar="GET|POST", help="GET sends each record as the query. Default: POST.", rich_help_panel=_APP_PANEL
+        ),
     ] = None,
     header: Annotated[
         list[str] | None,
-        typer.Option(metavar="'NAME: VALUE'", help="A header of those requests, such as Content-Type. Repeatable."),
+        typer.Option(
+            metavar="'NAME: VALUE'",
+            help="A header of those requests, such as Content-Type. Repeatable.",
+            rich_help_panel=_APP_PANEL,
+        ),
     ] = None,
     workers: Annotated[
         str | None,
         typer.Option(
             metavar="N|auto",
             help="The processes of --app; `auto` if it keeps no state. Default: as in gunicorn.conf.py, or 1.",
+            rich_help_panel=_APP_PANEL,
         ),
     ] = None,
     threads: Annotated[
         int | None,
-        typer.Option(metavar="N", help="The threads of each, for a WSGI app. Default: as in gunicorn.conf.py, or 1."),
+        typer.Option(
+            metavar="N",
+            help="The threads of each, for a WSGI app. Default: as in gunicorn.conf.py, or 1.",
+            rich_help_panel=_APP_PANEL,
+        ),
     ] = None,
     project: Annotated[
         Path | None, typer.Option(metavar="DIR", help="The project's folder. Default: the working directory.")
