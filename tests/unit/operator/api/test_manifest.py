@@ -181,7 +181,7 @@ BAD: dict[str, tuple[Callable[[Spec], object], str]] = {
     "weight as text": (edit("members.0.weight", "1"), "spec.members[0].weight: got '1', expected a number"),
     "precision": (
         edit("members.0.precision", "fp-16"),
-        "spec.members[0].precision: got 'fp-16', expected one of FP32, FP32Strict, FP16, BF16, INT8; did you mean",
+        "spec.members[0].precision: got 'fp-16', expected one of FP32, FP32Strict, TF32, FP16, BF16, INT8; did you",
     ),
     "batch size zero": (edit("members.0.batchSizes", [0]), "spec.members[0].batchSizes[0]: got 0, expected at least 1"),
     "batch size twice": (

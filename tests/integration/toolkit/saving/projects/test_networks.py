@@ -69,6 +69,7 @@ def test_cropping_network_and_inner_networks_are_called_on_their_members(tmp_pat
     assert "voting: runs as it is, because it is in training mode" in report
     manifest = tmp_path / "saved" / "ensemble.yaml"
     formats = {member["name"]: member["model"]["format"] for member in read_spec(manifest)["members"]}
+    assert formats.pop("switch") == "Python"  # a GPU needs no export, so it runs the whole module
     assert formats == dict.fromkeys(["cropping", "voting-folds-0", "switch-small", "switch-large"], "ONNX")
 
     records.append({"x": 1.0, "inserted": 100_000})

@@ -73,7 +73,7 @@ def test_only_an_equal_instance_is_routed_and_an_unloaded_one_is_freed(monkeypat
             return "own"
 
     monkeypatch.setattr(recognition, "find_class", lambda *_: Model)
-    monkeypatch.setattr(recognition, "compute_fingerprint", lambda model, _: str(model.weight))
+    monkeypatch.setattr(recognition, "compute_fingerprint", lambda model, *_: str(model.weight))
 
     def attach(name, model):
         undoing = ExitStack()
