@@ -36,7 +36,9 @@ def test_recorded_requests_get_the_recorded_responses_from_engines(name: str, tm
         for exchange in exchanges:
             response = urllib3.request("POST", url + exchange["path"], json=exchange["body"], timeout=60)
             assert response.status == exchange["status"], response.data
-            assert response.json() == pytest.approx(exchange["response"], rel=1e-6)
+            expected = exchange["response"]
+            has_float = isinstance(expected, dict) and "price" in expected
+            assert response.json() == (pytest.approx(expected, rel=1e-6) if has_float else expected)
         metrics_url = f"http://127.0.0.1:{metrics_port}"
         compared_calls = sum_metric(metrics_url, "ensemble_model_calls_total", member="forest", reason="sample")
 
