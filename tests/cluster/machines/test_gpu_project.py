@@ -33,13 +33,13 @@ TRAIN = """
 
     torch.manual_seed({seed})
     for fold in range(2):
-        torch.save(torch.nn.Linear(1, 2).state_dict(), f"fold{{fold}}.pt")
+        torch.save(torch.nn.Sequential(torch.nn.Linear(1, 2)).state_dict(), f"fold{{fold}}.pt")
     """
 INFER = """
     import torch
 
     device = "cuda" if torch.cuda.is_available() else "cpu"
-    folds = [torch.nn.Linear(1, 2).to(device).eval() for _ in range(2)]
+    folds = [torch.nn.Sequential(torch.nn.Linear(1, 2)).to(device).eval() for _ in range(2)]
     for number, fold in enumerate(folds):
         fold.load_state_dict(torch.load(f"fold{number}.pt", map_location=device))
 
