@@ -28,18 +28,26 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
 MOUNT = "/opt/stubs"
 RECORDS = [{"x": row / 7} for row in range(8)]
+NETWORK = """
+    from torch import nn
+
+    def build_fold():  # it is wide enough to need a GPU of its own on the stub
+        return nn.Sequential(nn.Linear(1, 2**19), nn.Tanh(), nn.Tanh(), nn.Linear(2**19, 2))
+    """
 TRAIN = """
     import torch
+    from network import build_fold
 
     torch.manual_seed({seed})
     for fold in range(2):
-        torch.save(torch.nn.Sequential(torch.nn.Linear(1, 2)).state_dict(), f"fold{{fold}}.pt")
+        torch.save(build_fold().state_dict(), f"fold{{fold}}.pt")
     """
 INFER = """
     import torch
+    from network import build_fold
 
     device = "cuda" if torch.cuda.is_available() else "cpu"
-    folds = [torch.nn.Sequential(torch.nn.Linear(1, 2)).to(device).eval() for _ in range(2)]
+    folds = [build_fold().to(device).eval() for _ in range(2)]
     for number, fold in enumerate(folds):
         fold.load_state_dict(torch.load(f"fold{number}.pt", map_location=device))
 
@@ -93,10 +101,12 @@ def test_project_goes_from_its_source_to_two_gpus_and_is_retrained(
     settings = {
         "devices": {"kinds": ["GPU"], "max": 2},
         "placement": provide_torch(machines, room),
-        "serving": {"transformWorkers": 2},
+        # A node has two cores, of which the GPUs take one, so there is none for a download sidecar.
+        "serving": {"transformWorkers": 1},
+        "rollout": {"inPlace": False},
     }
     project = Project(tmp_path / "project", stub_libraries.install_environment(tmp_path / "stubs"))
-    project.write({"infer.py": INFER})
+    project.write({"infer.py": INFER, "network.py": NETWORK})
     project.write_records("records.jsonl", RECORDS)
 
     with Pushed(cluster, room, "folds", workspace) as ensemble:
@@ -110,7 +120,7 @@ def test_project_goes_from_its_source_to_two_gpus_and_is_retrained(
             document["spec"] |= settings
             file.write_text(yaml.safe_dump(document))
             manifest = ensemble.push(bucket, "--image", images.RUNTIME)
-            return Release(manifest, lambda results: np.allclose(results, expected, atol=1e-5))
+            return Release(manifest, lambda results: np.allclose(results, expected, atol=1e-4))
 
         first, second = map(push, (0, 1))
         ensemble.deploy(first, RECORDS)
