@@ -69,9 +69,7 @@ def read_app_options(path: str | None, headers: Mapping[str, str], method: str |
             remedy = f"name an environment variable instead, in single quotes, as in '{name}: $APP_KEY'"
             raise SaveError(f"--header: the folder would hold the value of {name}; {remedy}")
     content_type = values.pop("content-type", None) or JSON_TYPE
-    if (method or "POST").upper() not in ("GET", "POST"):
-        raise SaveError(f"--method: got '{method}', expected GET or POST")
-    is_query = method is not None and method.upper() == "GET"
+    is_query = _is_get(method or "POST")
     if content_type.lower().startswith((FORM_TYPE, MULTIPART_TYPE)):
         content_type = content_type.lower().partition(";")[0].strip()
     target = re.sub(r"^https?://[^/]*", "", path.strip())
@@ -85,6 +83,12 @@ def read_app_options(path: str | None, headers: Mapping[str, str], method: str |
     except ValidationError as error:
         option = "--path" if error.errors()[0]["loc"][0] == "path" else "--header"
         raise SaveError(f"{option}: it has a character that HTTP does not allow there, or is too long") from None
+
+
+def _is_get(method: str) -> bool:
+    if method.upper() not in ("GET", "POST"):
+        raise SaveError(f"--method: got '{method}', expected GET or POST")
+    return method.upper() == "GET"
 
 
 def list_header_variables(options: AppOptions | None) -> list[str]:
