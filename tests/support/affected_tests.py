@@ -22,19 +22,19 @@ _MIRRORS = {
 }
 """The folder within tests/unit and tests/integration that mirrors a package."""
 _FURTHER_FOLDERS = {
-    "operator/ensemble_operator/": ("tests/cluster",),
-    "operator/ensemblectl/cluster/": ("tests/cluster",),
-    "runtime/ensemble_runtime/programs/": ("tests/integration/toolkit/saving",),
-    "runtime/ensemble_runtime/models/": ("tests/integration/runtime/models",),
-    "runtime/ensemble_runtime/server/": ("tests/integration/runtime/server",),
-    "charts/": ("tests/cluster",),
-    "crds/": ("tests/cluster",),
-    "operator/Dockerfile": ("tests/cluster/machines",),
-    "runtime/Dockerfile": ("tests/cluster/machines",),
-    "pyproject.toml": ("tests/compatibility",),
-    "requirements/": ("tests/compatibility",),
-    "README.md": ("tests/integration/manual",),
-    "docs/": ("tests/integration/manual",),
+    "operator/ensemble_operator/": "tests/cluster",
+    "operator/ensemblectl/cluster/": "tests/cluster",
+    "runtime/ensemble_runtime/programs/": "tests/integration/toolkit/saving",
+    "runtime/ensemble_runtime/models/": "tests/integration/runtime/models",
+    "runtime/ensemble_runtime/server/": "tests/integration/runtime/server",
+    "charts/": "tests/cluster",
+    "crds/": "tests/cluster",
+    "operator/Dockerfile": "tests/cluster/machines",
+    "runtime/Dockerfile": "tests/cluster/machines",
+    "pyproject.toml": "tests/compatibility",
+    "requirements/": "tests/compatibility",
+    "README.md": "tests/integration/manual",
+    "docs/": "tests/integration/manual",
 }
 """The tests that run what is under a path, although their folder does not mirror it."""
 _IMPORT = re.compile(r"^ *from ((?:ensemble|support)[\w.]*) import (\([^)]*\)|.*)", re.MULTILINE)
@@ -103,7 +103,7 @@ class AffectedTests:
 
     def _list_folders(self, path: str) -> list[str]:
         """Return the folders with the tests of a file's package."""
-        folders = [folder for prefix, own in _FURTHER_FOLDERS.items() if path.startswith(prefix) for folder in own]
+        folders = [folder for prefix, folder in _FURTHER_FOLDERS.items() if path.startswith(prefix)]
         if path.endswith("/conftest.py"):
             folders.append(path.removesuffix("/conftest.py"))
         package = next((package for package in _MIRRORS if path.startswith(f"{package}/")), None)

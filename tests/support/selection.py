@@ -145,9 +145,13 @@ def estimate_seconds(file: str, source: str) -> int:
     return _FILE_SECONDS + tests * test_seconds
 
 
+def _is_required(file: str, source: str) -> bool:
+    return file.startswith(REQUIRED) or _README_MARKER.search(source) is not None
+
+
 def select_files(tests: dict[str, str], modules: dict[str, str], changes: list[list[str]]) -> Selection:
     """Select from the results of `read_test_files`, `read_modules` and `read_changes`."""
-    required = [file for file, source in tests.items() if file.startswith(REQUIRED) or _README_MARKER.search(source)]
+    required = [file for file, source in tests.items() if _is_required(file, source)]
     seconds = {file: estimate_seconds(file, source) for file, source in tests.items() if file not in required}
     affected = AffectedTests({file: tests[file] for file in seconds if seconds[file]}, modules)
 
