@@ -133,9 +133,7 @@ class RuntimeSelector:
             return latest
         if not served.is_supported or list_unsupported_fields(spec, before, served.release):
             return latest
-        # A restart or a retraining must not trade an image that loads the pickles for one that cannot.
-        needs_served_image = not list_unmet_pins(spec, self.settings).isdisjoint(_collect_training_versions(before))
-        if needs_served_image and pinned is None and before.placement.image is None:
+        if self._needs_served_image(spec, before):
             return served
         is_retrained = not _collect_training_versions(spec) <= _collect_training_versions(before)
         if pinned == before.placement.image and not is_retrained and not self._is_restarted(spec, before):
@@ -148,6 +146,12 @@ class RuntimeSelector:
             if stored.served and runtime and runtime.is_supported and runtime.images == latest.images:
                 return runtime
         return latest
+
+    def _needs_served_image(self, spec: EnsembleSpec, before: EnsembleSpec) -> bool:
+        """Return whether a restart or a retraining would trade an image that loads the pickles for one that cannot."""
+        if spec.placement.image is not None or before.placement.image is not None:
+            return False
+        return not list_unmet_pins(spec, self.settings).isdisjoint(_collect_training_versions(before))
 
     def _is_restarted(self, spec: EnsembleSpec, before: EnsembleSpec) -> bool:
         """Return whether the spec has a new restart. One that has failed must not make later edits fail too."""
