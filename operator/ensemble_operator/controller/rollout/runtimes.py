@@ -138,9 +138,10 @@ class RuntimeSelector:
         is_retrained = not _collect_training_versions(spec) <= _collect_training_versions(before)
         if pinned == before.placement.image and not is_retrained and not self._is_restarted(spec, before):
             return served
-        # An image that has served before still has the release that it had then.
-        if served.images == latest.images:
-            return served
+        return served if served.images == latest.images else self._restore_release(latest)
+
+    def _restore_release(self, latest: Runtime) -> Runtime:
+        """An image that has served before still has the release that it had then."""
         for stored in self.history:
             runtime = stored.runtime
             if stored.served and runtime and runtime.is_supported and runtime.images == latest.images:
