@@ -11,7 +11,10 @@ runs:
   steps:
     - uses: actions/setup-python@v6
       with:
-        python-version-file: .python-version
+        # The images have the first, and the last becomes the default.
+        python-version: |
+          3.11
+          3.14
     - uses: actions/setup-go@v6
       with:
         go-version: "1.27"
