@@ -42,6 +42,7 @@ NEWER_FIELDS: Mapping[str, int] = {
     "transforms.options.timeZone": 10,
     "transforms.options.variables": 10,
     "transforms.options.requiredVariables": 10,
+    "transforms.options.writablePaths": 11,
     "transforms.options.writesFolder": 10,
     "transforms.options.writtenPaths": 10,
 }

@@ -1277,13 +1277,14 @@ spec:
                     fieldPath: .options
                   - rule: self.type != 'Functions' || !has(dyn(self).options) || size(dyn(self).options) == ['inputs', 'outputs',
                       'batched', 'postprocess', 'predict', 'app', 'namedResults', 'sentRecords', 'exactResults', 'listRecords',
-                      'sideEffects', 'stateful', 'variables', 'requiredVariables', 'externalPaths', 'writtenPaths', 'writesFolder',
-                      'discardWrites', 'timeZone', 'gpu', 'modules', 'gpuTolerance', 'varyingResults', 'named_results', 'sent_records',
-                      'exact_results', 'list_records', 'side_effects', 'required_variables', 'external_paths', 'written_paths',
-                      'writes_folder', 'discard_writes', 'time_zone', 'gpu_tolerance', 'varying_results'].filter(name, dyn(self).options[?name].hasValue()).size()
+                      'sideEffects', 'stateful', 'variables', 'requiredVariables', 'externalPaths', 'writtenPaths', 'writablePaths',
+                      'writesFolder', 'discardWrites', 'timeZone', 'gpu', 'modules', 'gpuTolerance', 'varyingResults', 'named_results',
+                      'sent_records', 'exact_results', 'list_records', 'side_effects', 'required_variables', 'external_paths',
+                      'written_paths', 'writable_paths', 'writes_folder', 'discard_writes', 'time_zone', 'gpu_tolerance',
+                      'varying_results'].filter(name, dyn(self).options[?name].hasValue()).size()
                     message: unknown option; Functions has inputs, outputs, batched, postprocess, predict, app, namedResults,
                       sentRecords, exactResults, listRecords, sideEffects, stateful, variables, requiredVariables, externalPaths,
-                      writtenPaths, writesFolder, discardWrites, timeZone, gpu, modules, gpuTolerance, varyingResults
+                      writtenPaths, writablePaths, writesFolder, discardWrites, timeZone, gpu, modules, gpuTolerance, varyingResults
                     reason: FieldValueInvalid
                     fieldPath: .options
                   - rule: self.type != 'Letterbox' || !has(dyn(self).options) || size(dyn(self).options) == ['fill', 'variableInputs',
@@ -1415,6 +1416,8 @@ spec:
                         - externalPaths <array>: Paths that the functions read in place. A replica needs each to start.
 
                         - writtenPaths <array>: Files that the functions write, and folders, which end with a slash.
+
+                        - writablePaths <array>: Stored files that an app''s other routes may write. They need a volume.
 
                         - writesFolder <string>: The folder that keeps what a project writes in its own. Default with `up`:
                         `written`, beside the manifest.

@@ -36,14 +36,15 @@ def place_writes(document: Object, spec: EnsembleSpec, *, discards_writes: bool,
 
     claims, scratch = _list_writable_mounts(spec.placement)
     folder = options.writes_folder
+    is_project = PROJECT_ROLE in spec.transforms[0].sources
     has_relative_paths = not all(path.startswith("/") for path in options.written_paths)
-    if folder is None and has_relative_paths and claims:
+    # A project's server also keeps the files that no record of the sample has written, such as a retrained model.
+    if folder is None and claims and (is_project or has_relative_paths):
         folder = str(PurePosixPath(claims[0], document["metadata"]["name"]))
         settings["writesFolder"] = folder
 
     may_lose = discards_writes or options.discard_writes
-    is_project = PROJECT_ROLE in spec.transforms[0].sources
-    for path in options.written_paths:
+    for path in (*options.written_paths, *options.writable_paths):
         _check_written_path(path, folder, [*claims, *scratch], is_project=is_project, may_lose=may_lose)
 
 
@@ -69,7 +70,7 @@ def _check_written_path(
     place = "there" if is_absolute else f"at {folder or '/data'}"
     statement = "pass --discard-writes" if has_temporary_place else "an emptyDir"
     raise ManifestError(
-        f"{_FIELD}: got none for {path}, which the functions write; mount a persistentVolumeClaim with "
+        f"{_FIELD}: got none for {path}, which the functions may write; mount a persistentVolumeClaim with "
         f"`readOnly: false` {place}, or {statement} if the files may be lost with their pod"
     )
 

@@ -21,7 +21,7 @@ from ensemblectl.saving.packing.variables import classify_variables, is_process_
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.apps import list_header_variables
 from ensemblectl.saving.project.files.archive import ArchiveWriter, StoredProject
-from ensemblectl.saving.project.files.databases import snapshot_open_databases
+from ensemblectl.saving.project.files.databases import is_database, snapshot_open_databases
 from ensemblectl.saving.project.files.elsewhere import (
     HUB_REPOSITORY_PREFIX,
     Elsewhere,
@@ -96,6 +96,8 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
     selection = select_files(patterns, elsewhere, usage, request.destination.resolve())
     in_place.remove_from(selection)
     dotenv = remove_secret_files(selection, patterns, usage)
+    if request.entry.app is not None:
+        paths = paths.add_writable(_list_writable_files(selection, usage, root))
 
     outside = _list_outermost(path for path in (*selection.listings, *selection.stored) if root not in path.parents)
     outside = [path for path in outside if path != root]
@@ -123,6 +125,13 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
     warnings = [*_list_warnings(selection, survey), *_describe_real_writes(survey, root, in_place.written_files)]
     environment = {**dotenv, **variables.defaults}
     return ProjectFiles(stored, [root, *stored_outside], lines, warnings, variables, environment, paths)
+
+
+def _list_writable_files(selection: FileSelection, usage: Usage, root: Path) -> Iterator[str]:
+    """The sample calls one route, so nothing shows whether the others write to a database."""
+    for path in selection.stored:
+        if root in path.parents and (usage.is_history(path) or is_database(path)):
+            yield _shorten(path, root)
 
 
 def _read_contents(selection: FileSelection, survey: Survey, in_place: InPlacePaths) -> dict[Path, bytes]:

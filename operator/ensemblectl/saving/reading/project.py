@@ -7,7 +7,7 @@ them need both, so the types are here.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -50,17 +50,24 @@ class UsedPaths:
     written: tuple[str, ...] = ()
     overwrites_files: bool = False
     """Whether pickled functions replace a file with a fixed name, which no lock protects from another worker."""
+    writable: tuple[str, ...] = ()
+    """The stored files that the sample has not written, but another route of a web app may."""
 
     @staticmethod
     def from_paths(external: Iterable[str], written: Iterable[str], *, overwrites_files: bool = False) -> UsedPaths:
         """Sort the paths. If there are too many for a manifest, their folders stand for them."""
         return UsedPaths(_limit_paths(set(external)), _limit_paths(set(written)), overwrites_files)
 
+    def add_writable(self, paths: Iterable[str]) -> UsedPaths:
+        """Return these paths with those of `writable`."""
+        return replace(self, writable=_limit_paths(set(paths).difference(self.written)))
+
     def dump_options(self) -> dict[str, object]:
         """Return the options of the transform."""
         options = {
             "externalPaths": list(self.external),
             "writtenPaths": list(self.written),
+            "writablePaths": list(self.writable),
             "stateful": self.overwrites_files,
         }
         return {name: value for name, value in options.items() if value}
@@ -72,6 +79,8 @@ class UsedPaths:
             lines.append(f"read in place, and needed by each server: {format_names(self.external)}")
         if self.written:
             lines.append(f"written by the sample, and kept by a server: {format_names(self.written)}")
+        if self.writable:
+            lines.append(f"may be written by other routes, and kept by a server: {format_names(self.writable)}")
         return lines
 
 

@@ -141,6 +141,9 @@ class FunctionsOptions(TransformOptions):
     written_paths: tuple[_Path, ...] = Field(
         (), max_length=MAX_PATHS, description="Files that the functions write, and folders, which end with a slash."
     )
+    writable_paths: tuple[_Path, ...] = Field(
+        (), max_length=MAX_PATHS, description="Stored files that an app's other routes may write. They need a volume."
+    )
     writes_folder: _AbsolutePath | None = optional(
         "The folder that keeps what a project writes in its own. Default with `up`: `written`, beside the manifest."
     )

@@ -13,7 +13,14 @@ from dataclasses import asdict
 from ensemble_runtime.config.transforms.spec import Transformable, list_transform_files
 from ensemble_runtime.config.verification import MemberDigests, dump_tensor_settings, hash_member
 
-_IGNORED_OPTIONS = {"discard_writes", "external_paths", "required_variables", "writes_folder", "written_paths"}
+_IGNORED_OPTIONS = {
+    "discard_writes",
+    "external_paths",
+    "required_variables",
+    "writable_paths",
+    "writes_folder",
+    "written_paths",
+}
 
 
 def hash_members(ensemble: Transformable) -> dict[str, MemberDigests]:

@@ -40,9 +40,15 @@ class Surroundings:
 
     @staticmethod
     def from_options(options: FunctionsOptions) -> Surroundings:
-        """Return those of this process. On the user's machine, the toolkit chooses the folder for writes."""
+        """Return those of this process. On the user's machine, the toolkit chooses the folder for writes.
+
+        Raises:
+            ModelUnavailableError: A server would lose what another route writes.
+        """
         folder = options.writes_folder or os.environ.get(WRITES_VARIABLE)
         is_serving = REPLICA_VARIABLE in os.environ and REHEARSAL_VARIABLE not in os.environ
+        if is_serving and options.writable_paths and folder is None and not options.discard_writes:
+            raise describe_unkept_path(options.writable_paths[0], option="writablePaths")
         return Surroundings(options.external_paths, options.written_paths, folder, options.discard_writes, is_serving)
 
     def find_written_file(self) -> Path | None:
@@ -81,11 +87,11 @@ class Surroundings:
                 raise describe_unkept_path(path)
 
 
-def describe_unkept_path(path: str) -> ModelUnavailableError:
+def describe_unkept_path(path: str, option: str = "writtenPaths") -> ModelUnavailableError:
     """Return the error of a replica that has no lasting place for a path."""
     is_absolute = Path(path).is_absolute()
     remedy = "make its folder writable" if is_absolute else "set the option `writesFolder` to a writable folder"
     return ModelUnavailableError(
-        f"options.writtenPaths: {path} cannot be kept, and the functions write it; {remedy}, in a cluster with "
+        f"options.{option}: {path} cannot be kept, and the functions may write it; {remedy}, in a cluster with "
         "`placement.volumes`, or set the option `discardWrites`"
     )

@@ -8,8 +8,12 @@ import threading
 from contextlib import closing
 
 import pytest
+import yaml
 
 import ensemblectl
+from ensemble_runtime.config.transforms.functions import REPLICA_VARIABLE, FunctionsOptions
+from ensemble_runtime.errors import ModelUnavailableError
+from ensemble_runtime.programs.functions.process.surroundings import Surroundings
 from ensemblectl.saving.checking import namespaces
 from support.projects import Project
 from support.web_apps import serve_saved_app
@@ -109,3 +113,32 @@ def test_without_an_overlay_python_adds_no_row_and_any_other_write_is_reported(p
     assert "Operation not permitted" in warning
     written = "app.db, child.txt, new.csv, predictions.csv, seen.json"
     assert written in str(report)
+
+
+def test_replica_without_a_volume_rejects_the_files_that_other_routes_write(project, tmp_path, monkeypatch):
+    feedback = """
+        import sqlite3
+        from flask import Flask, request
+
+        app = Flask(__name__)
+
+        @app.post("/predict")
+        def predict():
+            return {"score": len(request.json["customer"])}
+
+        @app.post("/feedback")
+        def feedback():
+            with open("predictions.csv", "a") as file, sqlite3.connect("app.db") as database:
+                print(request.json, file=file)
+                database.execute("insert into predictions values (?)", [request.json])
+    """
+    project.write({"service.py": feedback})
+    save(project, tmp_path / "saved")
+    (transform,) = yaml.safe_load((tmp_path / "saved/ensemble.yaml").read_text())["spec"]["transforms"]
+    options = FunctionsOptions.model_validate(transform["options"])
+    assert options.writable_paths == ("app.db", "predictions.csv")
+
+    monkeypatch.setenv(REPLICA_VARIABLE, "pod")
+    with pytest.raises(ModelUnavailableError, match=r"writablePaths: app\.db"):
+        Surroundings.from_options(options)
+    assert Surroundings.from_options(options.model_copy(update={"discard_writes": True})).may_lose

@@ -39,14 +39,26 @@ def place(options, volume=None, *, is_project=True, discards_writes=False, has_o
 def test_written_path_needs_a_writable_volume_or_a_statement(path, volume):
     with pytest.raises(ManifestError, match=f"volumeMounts: got none for {path}.*--discard-writes"):
         place({"writtenPaths": [path]}, volume)
-    assert place({"writtenPaths": [path]}, volume, discards_writes=True) == {"discardWrites": True}
+    assert place({"writtenPaths": [path]}, volume, discards_writes=True)["discardWrites"]
 
 
 def test_writable_claim_keeps_the_writes():
-    assert place({"writtenPaths": ["/data/receipts/"]}, WRITABLE) == {}
+    assert place({"writtenPaths": ["/data/receipts/"]}, WRITABLE, is_project=False) == {}
     assert place({"writtenPaths": ["audit.csv"]}, WRITABLE) == {"writesFolder": "/data/whole"}
     with pytest.raises(ManifestError, match="at /mnt/other"):
         place({"writtenPaths": ["audit.csv"], "writesFolder": "/mnt/other"}, WRITABLE)
+
+
+def test_database_of_another_route_needs_a_writable_volume_or_a_statement():
+    options = {"writablePaths": ["app.db"]}
+    with pytest.raises(ManifestError, match=r"volumeMounts: got none for app\.db.*--discard-writes"):
+        place(options)
+    assert place(options, discards_writes=True) == {"discardWrites": True}
+    assert place(options, WRITABLE) == {"writesFolder": "/data/whole"}
+
+
+def test_writable_claim_keeps_what_a_project_writes_outside_its_sample():
+    assert place({}, WRITABLE) == {"writesFolder": "/data/whole"}
 
 
 def test_live_function_cannot_write_to_an_absolute_path_without_a_volume():
