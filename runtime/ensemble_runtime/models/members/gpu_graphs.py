@@ -1,7 +1,7 @@
 """Gives CUDA graphs to the GPU members whose rows cannot be uploaded from the arena's tables.
 
-If a model's shapes are known, its stream engine compiles them now (`BlockingStreamModel`). Otherwise a torch member
-gets a `CachedGraphModel`.
+If a model's shapes are known, its stream engine compiles them now (`BlockingStreamModel`). Otherwise it captures its
+common shapes while it serves (`GraphCachingModel`).
 """
 
 from __future__ import annotations
@@ -11,11 +11,12 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import replace
 from functools import partial
+from typing import Protocol
 
 import numpy as np
 
 from ensemble_runtime.config import Member, TensorSpec
-from ensemble_runtime.models.backends.base import Model, ModuleWrapping
+from ensemble_runtime.models.backends.base import Array, Model, ModuleWrapping
 from ensemble_runtime.models.backends.checks import find_working_length, make_batch, summarize_error
 from ensemble_runtime.models.backends.tokenizer import GPU_BUCKETS
 from ensemble_runtime.models.backends.wrappers import PostprocessedModel
@@ -42,9 +43,21 @@ _PROBE_LENGTH = 32
 _BUDGET_LENGTH = 256
 """A full batch of this length sets the budget of a graph cache. Much larger ones gain little from a graph."""
 _TORCH_GRAPHS = "torch.stream.cuda-graph"
+_ONNX_GRAPHS = "onnx.stream.cuda-graph"
 
 SPARE_BYTES_KEY = "spare graph bytes"
 """Tuning cache key of the GPU memory that a cell may still take for graphs while it serves."""
+
+
+class GraphCachingModel(Model, Protocol):
+    """A model that captures its common shapes, within a budget of memory."""
+
+    @property
+    def spare_bytes(self) -> int:
+        """The GPU memory that the graphs of further shapes may take."""
+
+    def warm_up(self, batches: Sequence[Sequence[Array]], *, captures_on_demand: bool) -> bool:
+        """Capture some batches, and return whether the model allows that. The first one sets the budget."""
 
 
 def compile_blocking(
@@ -104,12 +117,10 @@ def _compile_chain(
 def _add_graph_cache(
     member: Member, model: Model, inputs: Sequence[TensorSpec], batch_size: int, cache: TuningCache
 ) -> Model:
-    """Return a torch model file or a saved torch module with a graph cache, and any other model unchanged."""
-    bare = unwrap_engine(model)
-    if not isinstance(bare, ModuleWrapping) or not bare.can_wrap_module or not member.allows_engine(_TORCH_GRAPHS):
+    """Return a model with a graph cache, or unchanged if its library has no graphs."""
+    engine_name, create_cached_model = _find_graph_cache(member, model)
+    if create_cached_model is None or not member.allows_engine(engine_name):
         return model
-    from ensemble_runtime.models.engines.cuda.cached_graphs import CachedGraphModel  # deferred: it imports torch
-
     is_fixed = all(spec.fixed for spec in inputs)
     sizes = padded_sizes(batch_size) if is_fixed else sorted({1, batch_size})
 
@@ -117,7 +128,7 @@ def _add_graph_cache(
         random = np.random.default_rng(0)
         batches = [make_batch(inputs, size, length, random) for size in reversed(sizes)]
         model.predict(batches[-1])  # sets its TF32 flags
-        cached = CachedGraphModel(member.name, bare)
+        cached = create_cached_model()
         # With fixed shapes, the other cells of the process take no `CAPTURE_LOCK`.
         if not cached.warm_up(batches, captures_on_demand=not is_fixed):
             return None
@@ -126,7 +137,7 @@ def _add_graph_cache(
         padded.predict(batches[0])  # it pads no batch beyond the largest one so far
         return padded
 
-    engine = Candidate(_TORCH_GRAPHS, build, None if member.is_engine_pinned(_TORCH_GRAPHS) else 1.0)
+    engine = Candidate(engine_name, build, None if member.is_engine_pinned(engine_name) else 1.0)
     try:
         length = find_working_length(model, inputs, _BUDGET_LENGTH)
         selected = _select_engine(member, batch_size, cache, model, [engine], inputs, [(x, length) for x in sizes])
@@ -137,6 +148,22 @@ def _add_graph_cache(
     if not isinstance(selected, GuardedModel):
         cache[SPARE_BYTES_KEY] = 0
     return selected
+
+
+def _find_graph_cache(member: Member, model: Model) -> tuple[str, Callable[[], GraphCachingModel] | None]:
+    """Return the name of the engine, and the constructor of its model. Each import here loads a library."""
+    bare = unwrap_engine(model)
+    if isinstance(bare, ModuleWrapping) and bare.can_wrap_module:
+        from ensemble_runtime.models.engines.cuda.cached_graphs import CachedGraphModel
+
+        return _TORCH_GRAPHS, partial(CachedGraphModel, member.name, bare)
+    if any(engine.name == _ONNX_GRAPHS for engine in stream_candidates(member, model)):
+        from ensemble_runtime.models.backends.onnx.model import OnnxModel
+        from ensemble_runtime.models.engines.cuda.cached_onnx_graphs import MAX_MODEL_BYTES, CachedOnnxGraphModel
+
+        if isinstance(bare, OnnxModel) and bare.file_bytes <= MAX_MODEL_BYTES:
+            return _ONNX_GRAPHS, partial(CachedOnnxGraphModel, member.name, bare, TOLERANCE[member.precision])
+    return REFERENCE, None
 
 
 def _compile_text_model(member: Member, model: TextModel, batch_size: int, cache: TuningCache) -> Model:

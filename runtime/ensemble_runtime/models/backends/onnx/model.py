@@ -249,6 +249,11 @@ class OnnxModel:
         """The inputs that `predict` takes."""
         return self._given[2]
 
+    @property
+    def file_bytes(self) -> int:
+        """The size of the model's file, with its external data."""
+        return total_model_bytes(self._given[1])
+
     def has_operator(self, *names: str) -> bool:
         """Return whether the graph of a GPU model has one of these operators. This does not parse the file."""
         if self._changed is None:

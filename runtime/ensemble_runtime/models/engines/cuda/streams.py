@@ -372,24 +372,30 @@ class BlockingStreamModel:
         random = np.random.default_rng(0)
         examples = {length: make_batch(inputs, 1, length, random) for length in sizes}
         results = {length: [x.copy() for x in model.predict(example)] for length, example in examples.items()}
-        compiler = factory(self.stream)
-        sticky_sizes = _share_sticky_sizes(model, compiler)
+        self._compiler = factory(self.stream)
+        self._sticky_sizes = _share_sticky_sizes(model, self._compiler)
         self.programs: dict[tuple[tuple[int, ...], ...], StreamProgram] = {}
         for length in sorted(sizes, key=lambda length: -length * sizes[length][-1]):  # smaller ones reuse its memory
-            rows, outputs = (
-                allocate_rows(self._cuda, self.stream, each[length], sizes[length][-1]) for each in (examples, results)
-            )
-            for buffer, example in zip(rows, examples[length], strict=True):  # zeros may be invalid tokens
-                self.upload(buffer, np.repeat(example, sizes[length][-1], axis=0))
-            runs = compiler.compile(rows, outputs, sizes[length])
-            self.programs[_row_shapes(examples[length])] = StreamProgram(
-                self.stream, rows, outputs, sizes[length], runs, sticky_sizes
-            )
+            program = self.compile_program(examples[length], results[length], sizes[length])
+            self.programs[_row_shapes(examples[length])] = program
+
+    def compile_program(self, inputs: Sequence[Array], outputs: Sequence[Array], sizes: Sequence[int]) -> StreamProgram:
+        """Compile the model for some ascending batch sizes, with rows like those of an example and its outputs."""
+        input_buffers = allocate_rows(self._cuda, self.stream, inputs, sizes[-1])
+        output_buffers = allocate_rows(self._cuda, self.stream, outputs, sizes[-1])
+        for buffer, example in zip(input_buffers, inputs, strict=True):  # zeros may be invalid tokens
+            self.upload(buffer, np.repeat(example[:1], sizes[-1], axis=0))
+        runs = self._compiler.compile(input_buffers, output_buffers, sizes)
+        return StreamProgram(self.stream, input_buffers, output_buffers, sizes, runs, self._sticky_sizes)
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         program = self.programs.get(_row_shapes(inputs))
         if program is None or len(inputs[0]) > program.sizes[-1]:
             return self._model.predict(inputs)
+        return self.run_from_host(program, inputs)
+
+    def run_from_host(self, program: StreamProgram, inputs: Sequence[Array]) -> list[Array]:
+        """Upload a batch that fits a program, and return its outputs."""
         for buffer, values in zip(program.inputs, inputs, strict=True):
             self.upload(buffer, values)
         return self.run(program, len(inputs[0]))

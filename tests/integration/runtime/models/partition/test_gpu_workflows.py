@@ -16,11 +16,13 @@ from ensemble_runtime.config import Member, Predictions, TensorSpec
 from ensemble_runtime.models.backends.checks import warm_up
 from ensemble_runtime.models.devices.cuda import CudaContext
 from ensemble_runtime.models.engines.batch_adapter import BatchAdapter
+from ensemble_runtime.models.engines.cuda.cached_onnx_graphs import MAX_GRAPHS
 from ensemble_runtime.models.engines.cuda.memory import DeviceInputs
+from ensemble_runtime.models.engines.cuda.onnx_graphs import OnnxCompiler
 from ensemble_runtime.models.engines.cuda.selection import select_executor
 from ensemble_runtime.models.engines.cuda.streams import StreamExecutor
 from ensemble_runtime.models.engines.tuning_cache import CACHE_BYTES, TuningCache
-from ensemble_runtime.models.members.gpu_graphs import compile_blocking
+from ensemble_runtime.models.members.gpu_graphs import SPARE_BYTES_KEY, compile_blocking
 from ensemble_runtime.models.members.loader import load_member
 from ensemble_runtime.models.members.validation import find_max_length
 from ensemble_runtime.server.shm.rings import SharedText
@@ -172,6 +174,50 @@ def test_member_with_its_own_process_gets_graphs(gpu, load, cache):
     model = compile_blocking(member, model, (spec,), BATCH, cache, overlaps=False)
     assert cache.list_active() == [GRAPHS]
     np.testing.assert_allclose(model.predict([x])[0], reference.predict([x])[0], rtol=1e-5)
+
+
+SEQUENCE = TensorSpec(name="x", datatype="FP32", shape=(-1, 3), max_length=400)
+POOLING = "(float[n,t,3] x) => (float[n,3] y) { y = ReduceMean<axes=[1], keepdims=0>(x) }"
+
+
+def list_replays(gpu, model, reference, shapes):
+    """Return whether each batch has replayed a graph, once its results have been compared."""
+    random, replays = np.random.default_rng(0), []
+    for shape in shapes:
+        x, queued = random.random((*shape, 3), np.float32), gpu.queued
+        np.testing.assert_allclose(model.predict([x])[0], reference.predict([x])[0], rtol=1e-5)
+        replays.append(gpu.queued > queued)
+    return replays
+
+
+def test_common_shape_of_a_variable_axis_gets_a_graph(gpu, load, cache):
+    member, model, reference = load(POOLING, None, SEQUENCE)
+    model = compile_blocking(member, model, (SEQUENCE,), BATCH, cache, overlaps=False)
+    assert cache.list_active() == [GRAPHS] and cache[SPARE_BYTES_KEY] > 0
+    captures = gpu.captures
+
+    assert list_replays(gpu, model, reference, [(2, 7)] * 5) == [False, False, True, True, True]
+    assert list_replays(gpu, model, reference, [(2, 9), (2, 7)]) == [False, True]
+    assert not any(list_replays(gpu, model, reference, [(1, 400)] * 5)), "its activations exceed the budget"
+    assert gpu.captures == captures + 1
+
+
+def test_graphs_of_a_variable_axis_are_bounded(gpu, load, cache):
+    member, model, reference = load(POOLING, None, SEQUENCE)
+    model = compile_blocking(member, model, (SEQUENCE,), BATCH, cache, overlaps=False)
+
+    list_replays(gpu, model, reference, [(1, length) for length in range(1, 2 * MAX_GRAPHS)] * 3)
+
+    assert gpu.captures == MAX_GRAPHS
+
+
+def test_graph_that_differs_for_one_length_is_not_replayed(gpu, load, cache, monkeypatch):
+    member, model, reference = load(POOLING, None, SEQUENCE)
+    model = compile_blocking(member, model, (SEQUENCE,), BATCH, cache, overlaps=False)
+    monkeypatch.setattr(OnnxCompiler, "compile", lambda *_: [lambda: None])
+
+    assert not any(list_replays(gpu, model, reference, [(2, 7)] * 5))
+    assert cache.list_active() == [GRAPHS]
 
 
 SENTIMENT = """(int64[n,t] input_ids, int64[n,t] attention_mask) => (float[n,3] y)

@@ -189,3 +189,16 @@ def test_shared_backbone_is_planned_and_captured_once(ensemble):
     assert both.captures - single.captures == single.captures > 0
     assert ensemble.read_engines()["a"] == [GRAPHS]
     assert ensemble.count_plans_when_warm([1, 3, BATCH_SIZE]) == 0
+
+
+def test_common_width_of_a_variable_axis_is_captured_once(ensemble):
+    ensemble.add_member("a", "(float[N,2,4,W] x) => (float[N,2,4,W] y) { a = Conv(x, w)  y = Relu(a) }")
+    tensor = {"datatype": "FP32", "shape": [2, 4, -1], "maxLength": 64}
+    ensemble.start(inputs=[{"name": "x"} | tensor], outputs=[{"name": "y"} | tensor])
+    ensemble.check_requests([1])
+    before = count_events().captures
+
+    ensemble.check_requests([2] * 10)
+
+    assert ensemble.read_engines() == {"a": [GRAPHS]}
+    assert count_events().captures == before + 1
