@@ -331,7 +331,9 @@ def _save(build: BuildRequest, copy: _CopyRun, obstacles: Mapping[str, str], iso
 def _explain_no_members(patterns: Sequence[str], *, has_models: bool) -> str:
     if list(patterns) == [NO_MEMBER]:
         return f"--member is {NO_MEMBER}"
-    return "none of them can be a member" if has_models else "it calls no model of a supported library"
+    if has_models:
+        return "none of them can be a member"
+    return "it calls no model of a supported library; a single layer of torch.nn counts only within a module"
 
 
 def _describe_unplanned(found: FoundModel | None, obstacle: str) -> str:

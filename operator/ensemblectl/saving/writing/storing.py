@@ -108,8 +108,8 @@ def store_member(
     stored = _add_precision(_write_python_member(task), task.model)
     if task.model.original is stand_for_workers:
         return stored
-    manner = "eagerly in torch, on CPUs or GPUs" if _is_torch_code(task.model) else "as plain Python on a CPU"
-    return replace(stored, warnings=[f"runs {manner}, and is not accelerated: {cause}", *stored.warnings])
+    manner = "in torch, on CPUs or GPUs" if _is_torch_code(task.model) else "as plain Python on a CPU"
+    return replace(stored, warnings=[f"runs {manner}, and is not accelerated on CPUs: {cause}", *stored.warnings])
 
 
 def _add_precision(stored: StoredMember, model: LiveModel) -> StoredMember:
