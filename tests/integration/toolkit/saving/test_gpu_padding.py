@@ -71,6 +71,8 @@ def test_texts_share_batches_and_keep_their_lengths(tmp_path, monkeypatch, new_i
                 np.testing.assert_allclose(served, predict(record), atol=1e-5)
 
     batches = [tuple(map(int, line.split())) for line in log.read_text().splitlines()]
-    padded = [rows for rows, length in batches if length in (16, 32)]
+    # A module is not padded beyond the longest text that it has accepted, which may fill its table of positions.
+    longest = len(RECORDS[-1]["text"]) if style == "predict" else 32
+    padded = [rows for rows, length in batches if length in (16, longest)]
     assert sum(padded) >= len(RECORDS)  # a cell may round a batch up
     assert len(padded) <= len(RECORDS) / 2
