@@ -24,7 +24,12 @@ from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import KubeClient, KubeError, connect, retry_until_available
 from ensemble_operator.controller.kube.leader_election import DEFAULT_LEASE_NAMESPACE, LeaderElection
 from ensemble_operator.controller.kube.resources import Resource
-from ensemble_operator.controller.kube.watch import build_registry, kopf_settings, restart_watches_on_error
+from ensemble_operator.controller.kube.watch import (
+    build_registry,
+    deliver_whole_lists,
+    kopf_settings,
+    restart_watches_on_error,
+)
 from ensemble_operator.controller.metrics import Heartbeat, Metrics, serve_health_and_metrics
 from ensemble_operator.controller.planning_process import PlanningProcess
 from ensemble_operator.controller.reconciler import Reconciler
@@ -99,7 +104,9 @@ async def run(settings: Settings) -> None:
         scopes = {resource: _find_scope(resource, settings, namespaces) for resource in sources}
         reconciler = Reconciler(settings, kube, cache, worker, metrics, sources, heartbeat.beat, elections, scopes)
         on_event = partial(_handle_event, cache, reconciler, metrics)
-        restart_watches_on_error(reconciler.relist, scopes, on_event)
+        await retry_until_available(partial(_require_list_permissions, kube, scopes))
+        deliver_whole_lists(sources, reconciler.observe_list)
+        restart_watches_on_error(scopes)
         try:
             await _run_until_first_exit(
                 kopf.operator(
@@ -207,6 +214,13 @@ async def discover_resources(kube: KubeClient, settings: Settings, namespaces: S
             elif await kube.can_list(served[0]):
                 sources[served[0]] = ""
     return sources
+
+
+async def _require_list_permissions(kube: KubeClient, scopes: Mapping[Resource, Sequence[str]]) -> None:
+    """Raise `KubeError` if a resource cannot be listed. kopf would retry that for ever."""
+    for resource, namespaces in scopes.items():
+        for namespace in namespaces:
+            await kube.try_list(resource, namespace)
 
 
 def _handle_event(

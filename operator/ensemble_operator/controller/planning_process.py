@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar
 
 from ensemble_operator.controller.decision import ClusterState, Decisions
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.util.optional_dependencies import reduce_garbage_collection
+from ensemble_runtime.util.optional_dependencies import preload, reduce_garbage_collection
 from ensemble_runtime.util.processes.lifetime import die_with_spawner
 
 K = TypeVar("K", bound=Hashable)
@@ -152,6 +152,7 @@ def _serve(connection: Connection, factory: Callable[[], Decide]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the operator stops this process itself
     die_with_spawner()
     reduce_garbage_collection()
+    preload(["scipy.optimize"])  # while the operator waits for the Lease and the lists; the first plan needs it
     decide, cycles = factory(), 0
     state, sent = ClusterState(), Decisions()
     while True:

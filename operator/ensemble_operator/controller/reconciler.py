@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.controller.decision import Decision
 from ensemble_operator.controller.evictions import EvictionRequests, must_leave_at_once
 from ensemble_operator.controller.kube.cache import ObjectCache
-from ensemble_operator.controller.kube.client import KubeClient, KubeError, retry_until_available
+from ensemble_operator.controller.kube.client import KubeClient, KubeError, Listing
 from ensemble_operator.controller.kube.leader_election import LeaderElection
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, PodRecord
 from ensemble_operator.controller.kube.resources import PODS, Resource
@@ -81,17 +82,21 @@ class Reconciler:
         metrics.export_usage(lambda: self._memory.compute_fleet_usage(time.monotonic()))
         self._beat = beat
         self._dirty = asyncio.Event()
-        self._stale: set[Resource] = set()
+        self._unlisted = {(resource, name) for resource, names in self._scope.namespaces.items() for name in names}
+        """Each resource and namespace whose watch has not started yet."""
         self.reporter = self._cycles.ensembles.reporter
 
     def trigger(self) -> None:
         """Request a reconcile cycle."""
         self._dirty.set()
 
-    def relist(self, resource: Resource) -> None:
-        """Request a relist of a resource whose watch has just started, to find the deletions before that."""
-        self._stale.add(resource)
-        self.trigger()
+    def observe_list(self, resource: Resource, namespace: str, listing: Listing) -> None:
+        """Replace the cached objects of a namespace, or of all, and trigger a cycle if they changed."""
+        has_changed = self._context.cache.replace(resource, listing.items, listing.version, namespace)
+        if has_changed or (resource, namespace) in self._unlisted:
+            self.trigger()
+        self._unlisted.discard((resource, namespace))
+        self._beat()
 
     def update_stats(self, uid: str, observed: RuntimeStats) -> None:
         """Store the runtime statistics of an ensemble, and trigger a cycle if they changed."""
@@ -160,8 +165,9 @@ class Reconciler:
         ]
 
     async def run(self) -> None:
-        """Run until cancelled."""
-        await retry_until_available(self.list_all)
+        """Run until cancelled. The first cycle waits until each watch has passed its list to `observe_list`."""
+        while self._unlisted:
+            await self._wait_for_work(math.inf)
         listed = time.monotonic()
         while True:
             self._beat()
@@ -177,14 +183,11 @@ class Reconciler:
             await self._wait_for_work(listed + self._context.settings.resync_seconds)
             if time.monotonic() >= listed + self._context.settings.resync_seconds:
                 listed = time.monotonic()
-                self._stale.update(self._scope.selectors)
-            await self._relist_stale()
+                await self._resync()
 
-    async def _relist_stale(self) -> None:
-        stale = [resource for resource in self._scope.selectors if resource in self._stale]
-        self._stale.clear()
+    async def _resync(self) -> None:
         try:
-            await self._list_resources(stale)
+            await self.list_all()
         except KubeError as error:  # the watches still work, and the next resync retries
             self._context.metrics.errors.labels("resync").inc()
             logger.warning("resync failed: %s", error)
@@ -208,21 +211,15 @@ class Reconciler:
         self._dirty.clear()
 
     async def list_all(self) -> None:
-        """List every resource into the cache. The first cycle waits for this, regardless of watch events.
+        """List every resource into the cache. This repairs whatever a watch has missed.
 
         Raises:
             KubeError: A resource cannot be listed.
         """
-        await self._list_resources(self._scope.selectors)
-
-    async def _list_resources(self, resources: Iterable[Resource]) -> None:
-        for resource in resources:
-            selector = self._scope.selectors[resource]
+        for resource, selector in self._scope.selectors.items():
             for namespace in self._scope.namespaces[resource]:
-                found = await self._context.kube.list(resource, namespace=namespace, selector=selector)
-                if self._context.cache.replace(resource, found.items, found.version, namespace):
-                    self.trigger()
-                self._beat()
+                listing = await self._context.kube.list(resource, namespace=namespace, selector=selector)
+                self.observe_list(resource, namespace, listing)
 
     async def cycle(self) -> None:
         """Run one reconcile cycle over all ensembles.

@@ -131,10 +131,14 @@ class KubeClient:
             return any(entry["name"] == resource.plural for entry in found.get("resources", ()))
         return False
 
+    async def try_list(self, resource: Resource, namespace: str = "") -> None:
+        """List a single object, to raise the error with which a whole list would fail."""
+        await self._request("list", "GET", resource, resource.path(namespace), {"limit": "1"})
+
     async def can_list(self, resource: Resource, namespace: str = "") -> bool:
         """Return whether RBAC allows listing the resource. The roles of an older chart may not."""
         with suppress_status(FORBIDDEN):
-            await self._request("list", "GET", resource, resource.path(namespace), {"limit": "1"})
+            await self.try_list(resource, namespace)
             return True
         logger.warning("RBAC forbids listing %s, so they are ignored", resource.path(namespace))
         return False

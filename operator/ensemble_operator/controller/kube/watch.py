@@ -3,9 +3,9 @@
 Only `on.event` handlers are registered, so kopf writes neither annotations nor finalizers.
 
 kopf 1.45 stops the operator on any ERROR event except "410 Gone", and on a paginated list that expires. It has no
-setting to restart the watch instead, no hook that reports a restart, and one list of namespaces for all resources.
-`restart_watches_on_error` therefore wraps a private function. pyproject.toml pins kopf's minor version, and
-test_watch.py checks these assumptions.
+setting to restart the watch instead, no hook that reports a whole list, and one list of namespaces for all resources.
+`restart_watches_on_error` and `deliver_whole_lists` therefore wrap two private functions. pyproject.toml pins kopf's
+minor version, and test_watch.py checks these assumptions.
 """
 
 from __future__ import annotations
@@ -16,21 +16,24 @@ import os
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import kopf
-from kopf._cogs.clients import errors, watching
+from kopf._cogs.clients import errors, fetching, watching
 
-from ensemble_operator.controller.kube.client import GONE
+from ensemble_operator.controller.kube.client import GONE, Body, Listing
 from ensemble_operator.controller.kube.resources import Resource
 
 EventHandler = Callable[[Resource, Mapping[str, Any]], None]
 """Receives a resource and one of its raw watch events."""
+ListHandler = Callable[[Resource, str, Listing], None]
+"""Receives a resource, a namespace or an empty string for all, and the objects there."""
 
 _RETRY_DELAYS = (0.2, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0, 10.0, 10.0, 15.0, 30.0)
 
 logger = logging.getLogger(__name__)
 _original_watch = watching.continuous_watch
+_original_fetch = fetching.fetch_objs
 
 
 class EndlessBackoff:
@@ -67,21 +70,36 @@ def login(**arguments: Any) -> kopf.ConnectionInfo | None:
     return replace(found, server=f"https://{address}:{port}") if host else found
 
 
-def restart_watches_on_error(
-    on_start: Callable[[Resource], None],
-    scopes: Mapping[Resource, Sequence[str]] | None = None,
-    on_listed: EventHandler | None = None,
-) -> None:
+def deliver_whole_lists(resources: Iterable[Resource], on_list: ListHandler) -> None:
+    """Pass the list that precedes each start of a watch to `on_list`, instead of an event for each object.
+
+    Only a whole list shows what was deleted while no watch ran. kopf would also start a task for each object.
+    """
+    by_version = {(resource.version, resource.plural): resource for resource in resources}
+
+    async def fetch(**arguments: Any) -> AsyncIterator[tuple[Any, str]]:
+        resource = by_version.get((arguments["resource"].version, arguments["resource"].plural))
+        bodies: list[Body] = []
+        async for page, version in _original_fetch(**arguments):
+            if resource is None:
+                yield page, version
+            else:
+                bodies += cast(Sequence[Body], page)
+        if resource is not None:
+            on_list(resource, arguments["namespace"] or "", Listing(tuple(bodies), int(version)))
+            bodies.clear()
+            yield (), version  # the watch continues from there
+
+    fetching.__dict__["fetch_objs"] = fetch
+
+
+def restart_watches_on_error(scopes: Mapping[Resource, Sequence[str]]) -> None:
     """Make kopf restart a watch with exponential backoff when the server aborts it.
 
     Args:
-        on_start: Called whenever kopf has listed a resource in `scopes`, and its watch starts. Only later deletions
-            produce an event.
         scopes: The namespaces in which to watch each resource, if kopf runs cluster-wide.
-        on_listed: Receives the initial list of each resource in `scopes`. kopf would start a task for each object.
     """
-    by_plural = {resource.plural: namespaces for resource, namespaces in (scopes or {}).items()}
-    by_version = {(resource.version, resource.plural): resource for resource in scopes or ()}
+    by_plural = {resource.plural: namespaces for resource, namespaces in scopes.items()}
     delays: dict[object, Iterator[float]] = defaultdict(lambda: iter(EndlessBackoff()))
 
     async def watch_all(**arguments: Any) -> AsyncIterator[Any]:
@@ -92,16 +110,10 @@ def restart_watches_on_error(
 
     async def watch(**arguments: Any) -> AsyncIterator[Any]:
         resource = arguments["resource"]
-        known = by_version.get((resource.version, resource.plural))
         try:
             async for event in _original_watch(**arguments):
                 if _is_live(event):
                     delays.pop(resource, None)
-                elif known is not None and event is watching.Bookmark.LISTED:
-                    on_start(known)
-                elif isinstance(event, dict) and on_listed is not None and known is not None:
-                    on_listed(known, event)
-                    continue
                 yield event
         except (watching.WatchingError, errors.APIError) as error:
             if not _can_restart_after(error):

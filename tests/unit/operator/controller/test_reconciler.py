@@ -55,7 +55,7 @@ async def started(cluster):
     return reconciler
 
 
-def test_start_of_a_watch_finds_an_earlier_deletion_by_listing_only_its_resource():
+def test_first_cycle_waits_for_every_list_and_a_later_list_shows_a_deletion():
     async def wait_until(condition):
         while not condition():  # noqa: ASYNC110 - the reconciler sets no event
             await asyncio.sleep(0.001)
@@ -67,10 +67,14 @@ def test_start_of_a_watch_finds_an_earlier_deletion_by_listing_only_its_resource
         reconciler = Reconciler(settings, cluster, cache, InProcessScheduler(), Metrics(), SOURCES)
         async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
             loop = tasks.create_task(reconciler.run())
+            for resource in SOURCES:
+                await asyncio.sleep(2 * settings.debounce_seconds)
+                assert not cluster.requests["status", "InferenceEnsemble"]
+                reconciler.observe_list(resource, "", await cluster.list(resource))
             await wait_until(lambda: cluster.requests["status", "InferenceEnsemble"])
             del cluster.objects["InferenceEnsemble", "digits"]
             cluster.refuses["status", "InferenceEnsemble"] = 404
-            reconciler.relist(ENSEMBLES)
+            reconciler.observe_list(ENSEMBLES, "", await cluster.list(ENSEMBLES))
             await wait_until(lambda: not cache.all(ENSEMBLES))
             loop.cancel()
         return cluster.requests

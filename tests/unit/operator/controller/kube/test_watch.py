@@ -6,10 +6,16 @@ import json
 import kopf
 import pytest
 from aiohttp import web
-from kopf._cogs.clients import watching
+from kopf._cogs.clients import fetching, watching
 
 from ensemble_operator.controller.kube.resources import PODS
-from ensemble_operator.controller.kube.watch import build_registry, kopf_settings, login, restart_watches_on_error
+from ensemble_operator.controller.kube.watch import (
+    build_registry,
+    deliver_whole_lists,
+    kopf_settings,
+    login,
+    restart_watches_on_error,
+)
 
 
 @pytest.mark.parametrize(
@@ -61,7 +67,7 @@ class FlakyApiServer:
         return web.json_response({"items": [pod], "metadata": {"resourceVersion": "1"} | more})
 
 
-async def watch_until_relisted(server, monkeypatch):
+async def watch_until_relisted(server, monkeypatch, relisted):
     """Run kopf until it delivers the pod of a second list, or raises."""
     app = web.Application()
     app.router.add_get("/{path:.*}", server.handle)
@@ -71,7 +77,6 @@ async def watch_until_relisted(server, monkeypatch):
     connection = kopf.ConnectionInfo(server=f"http://127.0.0.1:{runner.addresses[0][1]}")
     monkeypatch.setattr(kopf, "login_with_service_account", lambda **_: connection)
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    relisted = asyncio.Event()
 
     def on_event(resource, event):
         if event["object"]["metadata"]["name"] == "list-2":
@@ -92,18 +97,27 @@ async def watch_until_relisted(server, monkeypatch):
 
 
 @pytest.mark.parametrize(("failure", "complete_lists"), [("error event", [1, 2]), ("expired page", [2])])
-def test_aborted_watch_is_restarted_and_each_start_is_reported(failure, complete_lists, monkeypatch):
+def test_aborted_watch_is_restarted_and_each_complete_list_is_reported(failure, complete_lists, monkeypatch):
     monkeypatch.setattr(watching, "continuous_watch", watching.continuous_watch)  # restores it after the test
+    monkeypatch.setattr(fetching, "fetch_objs", fetching.fetch_objs)
     server = FlakyApiServer(failure)
-    starts = []
-    restart_watches_on_error(lambda resource: starts.append((resource, server.lists)), {PODS: ("",)})
+    relisted = asyncio.Event()
+    lists = []
 
-    assert asyncio.run(watch_until_relisted(server, monkeypatch))
-    # Each report follows a complete list. A relist before it would miss the deletions between the two.
-    assert starts == [(PODS, count) for count in complete_lists]
+    def on_list(resource, namespace, listing):
+        lists.append((resource, namespace, [body["metadata"]["name"] for body in listing.items], listing.version))
+        if server.lists == 2:
+            relisted.set()
+
+    deliver_whole_lists([PODS], on_list)
+    restart_watches_on_error({PODS: ("",)})
+
+    assert asyncio.run(watch_until_relisted(server, monkeypatch, relisted))
+    # An incomplete list would count as the deletion of the other objects.
+    assert lists == [(PODS, "", [f"list-{count}"], 1) for count in complete_lists]
 
 
 def test_unpatched_kopf_stops_on_an_error_event(monkeypatch):
     """If this fails after an upgrade, check whether kopf still needs the wrapper."""
     with pytest.raises(watching.WatchingError):
-        asyncio.run(watch_until_relisted(FlakyApiServer("error event"), monkeypatch))
+        asyncio.run(watch_until_relisted(FlakyApiServer("error event"), monkeypatch, asyncio.Event()))
