@@ -127,8 +127,9 @@ def test_live_function_that_is_saved_from_its_source_shares_the_two_runs(tmp_pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("predict", ['"infer:predict"', "predict"])
-def test_use_of_a_gpu_is_observed_within_the_two_runs(tmp_path, tmp_path_factory, journal, predict):
+@pytest.mark.parametrize(("predict", "placement"), [('"infer:predict"', "go to cells"), ("predict", "run on GPUs")])
+def test_use_of_a_gpu_is_observed_within_the_two_runs(tmp_path, tmp_path_factory, journal, predict, placement):
+    """A project's modules are found. The live function names none in `members`, so its workers keep the GPU."""
     variables = stub_libraries.environment(tmp_path_factory.mktemp("stubs"))
     project = Project(tmp_path / "project", dict(variables))
     source = f"""
@@ -146,7 +147,7 @@ def test_use_of_a_gpu_is_observed_within_the_two_runs(tmp_path, tmp_path_factory
     call = f'ensemblectl.save("../saved", predict={predict}, data={RECORDS}, verify=False)'
     definitions = textwrap.dedent(source) if predict == "predict" else ""
     code = f"{definitions}\nimport json, ensemblectl; print(json.dumps(str({call})))"
-    assert "go to cells" in project.evaluate(code)
+    assert placement in project.evaluate(code)
     assert_saved_within_two_runs(journal.read())
 
 
