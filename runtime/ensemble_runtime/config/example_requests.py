@@ -11,7 +11,7 @@ import math
 import re
 from base64 import b64encode
 from io import BytesIO
-from typing import Any
+from typing import Any, cast
 
 from ensemble_runtime.config.base import DEFAULT_EXAMPLES, ColumnType, Datatype
 from ensemble_runtime.config.formats import format_info
@@ -28,6 +28,8 @@ _VARIABLE_LENGTH = 4
 """The size of an example's variable dimensions."""
 _MAX_CATEGORY_BYTES = 256
 """`init` puts categories into an input with this `maxBytes`, and free text into a wider one."""
+NULL_TEXT = "\uffff"
+"""The null of a Text column."""
 _PHOTO_SIZE = (64, 64)
 _UTC_OFFSET = re.compile(r":\d\d(\.\d+)?(Z|[+-]\d\d(:?\d\d)?)$")
 
@@ -84,13 +86,17 @@ def _parse_json_example(text: Value) -> object:
         return text
 
 
+def has_visible_examples(spec: TensorSpec) -> bool:
+    """Return whether the model configuration and the web UI show an input's own `examples`."""
+    return bool(spec.examples) and spec.public_examples is not False
+
+
 def list_configuration_examples(spec: TensorSpec, config: RuntimeConfig) -> list[str]:
     """Return an input's `examples` for the model configuration, or synthetic values if they are marked private.
 
     Without `publicExamples`, the list is complete, because `bench URL` reads it.
     """
-    is_private = spec.public_examples is False
-    if not (is_private and spec.examples):
+    if has_visible_examples(spec) or not spec.examples:
         return list(spec.examples)
     return _list_public_texts(spec, config, max(len(spec.examples), len(spec.columns or ())))
 
@@ -124,9 +130,19 @@ def _nest_values(values: list[Value], shape: list[int]) -> object:
 def _name_values(spec: TensorSpec, values: list[Value]) -> Document:
     record: Document = {}
     for name, column_type, value in zip(spec.columns or (), list_column_types(spec), values, strict=True):
-        is_boolean = column_type is ColumnType.BOOLEAN and value in (0, 1, "true", "false")
-        record[name] = value in (1, "true") if is_boolean else value
+        record[name] = _restore_type(value, column_type)
     return record
+
+
+def _restore_type(element: Value, column_type: ColumnType) -> Value:
+    """Return an element of a tensor as a record has it. A saved function gets that value without a conversion."""
+    if element == (NULL_TEXT if column_type is ColumnType.TEXT else ""):
+        return None
+    if column_type is ColumnType.BOOLEAN and element is not None:
+        return element in (1, "1", "true")
+    if isinstance(element, str) and column_type in (ColumnType.INTEGER, ColumnType.FLOAT):
+        return cast("Value", _parse_json_example(element))
+    return element
 
 
 def _list_values(spec: ItemSpec, config: RuntimeConfig) -> list[Value]:

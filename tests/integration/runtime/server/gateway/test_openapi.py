@@ -98,6 +98,14 @@ def test_examples_show_only_categories_by_default(start: Start, fields: Any, rec
         assert (str(REAL[name]) in configuration) == fields.get("publicExamples", True)
 
 
+def test_example_has_the_types_that_a_text_input_spells(start: Start) -> None:
+    columns = {"id": ("Integer", str(2**60 + 1)), "share": ("Float", "0.25"), "zip": ("String", "123")}
+    columns |= {"parent": ("Integer", ""), "member": ("Boolean", "true")}
+    served = start_table(start, [declare_table("spelled", "BYTES", columns, publicExamples=True)])
+    expected = {"id": 2**60 + 1, "share": 0.25, "zip": "123", "parent": None, "member": True}
+    assert build_v1_example(served.config)["instances"] == [expected]
+
+
 def test_configuration_lists_the_examples_of_a_released_manifest(start: Start) -> None:
     examples = ["0.25", "17.5", "2.75"]
     served = start_table(start, [{"name": "x", "datatype": "FP32", "shape": [1], "examples": examples}])
