@@ -8,6 +8,8 @@ import shutil
 import subprocess
 import time
 from base64 import b64decode
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Self
 
@@ -110,6 +112,17 @@ class Browser:
         """Press Enter in the field that has the focus."""
         for kind in ("keyDown", "keyUp"):
             self.ask("Input.dispatchKeyEvent", type=kind, key="Enter", code="Enter", windowsVirtualKeyCode=13)
+
+    @contextmanager
+    def in_background(self) -> Iterator[None]:
+        """Open another tab in front of this one."""
+        other = self._ask("Target.createTarget", url="about:blank")["targetId"]
+        try:
+            self._wait(lambda: self.run("document.hidden"), "a hidden tab")
+            yield
+        finally:
+            self._ask("Target.closeTarget", targetId=other)
+            self.ask("Page.bringToFront")
 
     def picture(self, file: Path) -> None:
         """Save a PNG screenshot."""

@@ -26,8 +26,8 @@ from ensemble_runtime.server.gateway.errors import (
     unavailable,
 )
 from ensemble_runtime.server.gateway.protocol.files import NO_LABEL, FileLabel
-from ensemble_runtime.server.gateway.protocol.layouts import BodyFormat
-from ensemble_runtime.server.gateway.protocol.parameters import REQUEST_ID_HEADER
+from ensemble_runtime.server.gateway.protocol.layouts import INVOCATIONS_PATH, BodyFormat
+from ensemble_runtime.server.gateway.protocol.parameters import MAX_LOGGED_ID_LENGTH, REQUEST_ID_HEADER
 from ensemble_runtime.server.gateway.protocol.parser import InferRequest
 from ensemble_runtime.server.gateway.protocol.staging import StagedInputs
 from ensemble_runtime.server.gateway.response import Response, ResponseTemplate, error_response
@@ -42,10 +42,15 @@ _CLIENT_CLOSED_STATUS = 499
 """The status recorded for a request whose client has disconnected."""
 _MIN_AGE_NS = 1_000_000
 """The resolution of the pipeline's deadlines. A shorter receive time is not deducted from them."""
+_PATHS = {
+    BodyFormat.V2: "/v2/models/{model}/infer",
+    BodyFormat.V1: "/v1/models/{model}:predict",
+    BodyFormat.EXPLAIN: "/v1/models/{model}:explain",
+    BodyFormat.MLFLOW: INVOCATIONS_PATH,
+    BodyFormat.CSV: INVOCATIONS_PATH,
+}
 
 logger = logging.getLogger(__name__)
-
-_MAX_LOGGED_ID_LENGTH = 128
 
 
 class Phase(Enum):
@@ -102,6 +107,7 @@ class InferenceCall:
     Attributes:
         on_resume: Called when the request leaves a queue before the end of its body, whether admitted or rejected.
         request_id: The ID of a request that does not have it in its JSON.
+        route: The name of the route for the recent errors, or the format of an HTTP body, which implies it.
     """
 
     __slots__ = (
@@ -125,6 +131,7 @@ class InferenceCall:
         "_trace",
         "on_resume",
         "request_id",
+        "route",
     )
 
     _lease: Lease
@@ -174,7 +181,9 @@ class InferenceCall:
         self._done: Callable[[Response], None] | None = None
         self.on_resume: Callable[[], None] | None = None
         self.request_id: str | None = None
+        self.route: str | BodyFormat = body_format
         self._started = perf_counter_ns()
+        service.waiting.open.add(self)
         self._headers = headers
         self._trace = None if service.tracer is None else service.tracer.begin(headers)
         self._client = client
@@ -205,6 +214,12 @@ class InferenceCall:
         if self._phase is not _RUNNING:
             return None
         return float(cast("ItemLease", self._lease).progress)
+
+    @property
+    def waiting_since(self) -> int | None:
+        """See `waiting.OpenRequest`."""
+        has_whole_body = self._done is not None
+        return self._started if has_whole_body or self.is_waiting else None
 
     def get_buffer(self) -> memoryview | None:
         """Return the buffer for the next tensor bytes, or None. Call `advance` after receiving into it."""
@@ -642,19 +657,21 @@ class InferenceCall:
 
     def _respond_with_error(self, error: RequestError) -> None:
         assert self._done is not None
-        self._service.record_failure(error, self._started)
+        request_id = self._get_given_id()[:MAX_LOGGED_ID_LENGTH]
+        if error.cause is not None and not request_id:
+            request_id = token_hex(16)
+        self._service.record_failure(error, self._started, self._name_route(), request_id)
         self._end(error.status)
-        self._done(error_response(error if error.cause is None else self._log_cause(error)))
+        self._done(error_response(error if error.cause is None else _log_cause(error, request_id)))
 
-    def _log_cause(self, error: RequestError) -> RequestError:
-        """Return the error for the client, who gets only an ID. An exception may quote a key, or another's data."""
-        assert error.cause is not None
-        if PRIVATE_VARIABLE in os.environ:
-            return RequestError(error.status, error.cause, error.reason)
-        given = (self._request and self._request.id) or self.request_id or self._get_header_id()
-        request_id = (given or token_hex(16))[:_MAX_LOGGED_ID_LENGTH]
-        logger.error("request %r has failed: %s", request_id, error.cause)
-        return RequestError(error.status, f"{error.message}; the server log has request ID {request_id}", error.reason)
+    def _get_given_id(self) -> str:
+        body_id = None if self._request is None else self._request.id
+        return body_id or self.request_id or self._get_header_id() or ""
+
+    def _name_route(self) -> str:
+        if isinstance(self.route, str):
+            return self.route
+        return f"POST {_PATHS[self.route].format(model=self._service.config.model_name)}"
 
     def _release_body(self) -> None:
         self._reader.close()
@@ -671,10 +688,20 @@ class InferenceCall:
 
     def _end(self, status: int) -> None:
         self._phase = _ENDED
+        self._service.waiting.open.discard(self)
         if self._trace is not None:
             self._trace.end(status, 0 if self._request is None else self._request.rows, self._error)
         if self._client is not None:
             self._client.end()
+
+
+def _log_cause(error: RequestError, request_id: str) -> RequestError:
+    """Return the error for the client, who gets only an ID. An exception may quote a key, or another's data."""
+    assert error.cause is not None
+    if PRIVATE_VARIABLE in os.environ:
+        return RequestError(error.status, error.cause, error.reason)
+    logger.error("request %r has failed: %s", request_id, error.cause)
+    return RequestError(error.status, f"{error.message}; the server log has request ID {request_id}", error.reason)
 
 
 def _add_body_content(request: InferRequest, lease: ItemLease) -> None:

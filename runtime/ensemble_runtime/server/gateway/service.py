@@ -37,6 +37,7 @@ from ensemble_runtime.server.gateway.response import Response, ResponseTemplate
 from ensemble_runtime.server.gateway.telemetry.counters import RequestCounters, RequestHistory
 from ensemble_runtime.server.gateway.telemetry.progress import ProgressTable
 from ensemble_runtime.server.gateway.telemetry.tracing import RequestTracer
+from ensemble_runtime.server.gateway.telemetry.waiting import WaitingRequests
 from ensemble_runtime.server.shm.gateway_tables import GatewayTables, RecentErrors, SharedCounters
 from ensemble_runtime.server.shm.route_table import RouteCounters
 
@@ -81,6 +82,8 @@ class InferenceService:
             (member.name for member in config.members), SharedCounters(tables.requests, gateway)
         )
         self.history = RequestHistory(self.counters)
+        self.waiting = WaitingRequests(tables, gateway)
+        self.restarts = tables.restarts
         self.regions = SharedMemoryRegistry(config.serving.shared_memory, tables.regions)
         self.parse_file: Callable[[int, Mapping[str, str], bool], InferRequest] | None = None
         """Set if a body that is not JSON is a file for the transforms. It takes the size, the query and `is_v1`."""
@@ -136,7 +139,7 @@ class InferenceService:
     def record_heartbeat(self) -> None:
         """Record for the supervisor that the event loop is running, and sample the counters. Call once a second."""
         self._heartbeat[0] = now = monotonic_ns()
-        self.history.sample(now / 1e9)
+        self.history.sample(now / 1e9, self.waiting.measure())
 
     def check_model(self, name: str, version: str | None = None) -> None:
         """Raise a 404 error unless the name and version are the ensemble's."""
@@ -157,11 +160,11 @@ class InferenceService:
                 self._cache.put(json, cached)
         return cached
 
-    def record_failure(self, error: RequestError, started: int) -> None:
+    def record_failure(self, error: RequestError, started: int, route: str, request_id: str) -> None:
         """Count a failed request, and record it for the web UI unless the client caused it."""
         self.counters.record_failure(error.reason, started)
         if error.reason is not FailureReason.INVALID:  # errors in a request are private to its client
-            self.recent_errors.record(error.status, error.message)
+            self.recent_errors.record(error.status, error.message, route, request_id)
 
     def log_hint(self, request: InferRequest) -> None:
         """Log each distinct client hint once."""

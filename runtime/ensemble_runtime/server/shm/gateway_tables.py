@@ -1,4 +1,4 @@
-"""State that the gateways of a runtime share: counters, recent errors, clients and shared-memory regions.
+"""State that the gateways of a runtime share: counters, recent errors, restarts, clients and shared-memory regions.
 
 Each gateway writes its own areas and reports the totals of all, so the state survives a gateway's death. Data that
 several gateways write is guarded by a lock.
@@ -11,7 +11,7 @@ import mmap
 from collections.abc import Sequence
 from hashlib import sha256
 from itertools import chain, cycle
-from time import time_ns
+from time import monotonic_ns, time_ns
 from typing import NamedTuple
 
 import numpy as np
@@ -27,6 +27,9 @@ REQUEST_WORDS = 152
 """Words for a gateway's request counters, in addition to one per member."""
 _MAX_RECENT_ERRORS = 10
 _ERROR_BYTES = 512
+_LABEL_BYTES = 256
+_EVENT_BYTES = 2**14
+"""The memory for a gateway's waiting requests and recent errors, or for the restarts."""
 
 
 class SharedCounters:
@@ -84,7 +87,12 @@ class GatewayTables:
         """Time at which each event loop last ran, in CLOCK_MONOTONIC nanoseconds; 0 until it serves."""
         self.was_ready = [allocator.bytes(8).cast("q") for _ in gateways]
         """Whether a gateway has found the ensemble ready. Its replacement then queues requests during a restart too."""
-        self.errors = [[_ErrorSlot(allocator) for _ in range(_MAX_RECENT_ERRORS)] for _ in gateways]
+        # These are outside the arena, whose size the pods of earlier releases have fixed.
+        events = BumpAllocator(mmap.mmap(-1, (len(gateways) + 1) * _EVENT_BYTES))
+        self.waiting = [events.bytes(16).cast("q") for _ in gateways]
+        """The count of each gateway's waiting requests, and the age of the oldest; see `gateway.telemetry.waiting`."""
+        self.errors = [[_ErrorSlot(events) for _ in range(_MAX_RECENT_ERRORS)] for _ in gateways]
+        self.restarts = Restarts(events)
         shared, serving = lock if len(gateways) > 1 else None, config.serving
         self.clients = ClientTable(allocator, len(gateways), shared) if shared and serving.api_keys else None
         self.regions = RegionRegistry(allocator, shared) if shared and serving.shared_memory else None
@@ -99,8 +107,28 @@ class GatewayTables:
     def forget(self, gateway: int) -> None:
         """Reset the gauges of a gateway that has died."""
         self.held[gateway][0] = self.heartbeats[gateway][0] = 0
+        self.waiting[gateway][0] = self.waiting[gateway][1] = 0
         if self.clients is not None:
             np.frombuffer(self.clients.in_flight[gateway], np.int64)[:] = 0
+
+
+class Restarts:
+    """The processes that the supervisor has restarted. Times are in CLOCK_MONOTONIC nanoseconds."""
+
+    def __init__(self, allocator: BumpAllocator) -> None:
+        self.runtime_started = monotonic_ns()
+        self._words = allocator.words(2)
+        self._cause = SharedText(allocator.bytes(_LABEL_BYTES))
+
+    def record(self, cause: str) -> None:
+        """Count a process that has just ended."""
+        self._cause.set(cause)
+        self._words[1] = monotonic_ns()
+        self._words[0] += 1
+
+    def read(self) -> tuple[int, int, str]:
+        """Return the count, and the time and the cause of the latest restart."""
+        return self._words[0], self._words[1], self._cause.get()
 
 
 class RecentError(NamedTuple):
@@ -110,6 +138,9 @@ class RecentError(NamedTuple):
     """Nanoseconds since the epoch; 0 in an empty slot."""
     status: int
     message: str
+    route: str
+    request_id: str
+    """Empty if neither the client nor the log has given the request an ID."""
 
 
 class _ErrorSlot:
@@ -118,15 +149,21 @@ class _ErrorSlot:
     def __init__(self, allocator: BumpAllocator) -> None:
         self._words = allocator.words(2)
         self._message = SharedText(allocator.bytes(_ERROR_BYTES))
+        self._route = SharedText(allocator.bytes(_LABEL_BYTES))
+        self._request_id = SharedText(allocator.bytes(_LABEL_BYTES))
 
-    def set(self, status: int, message: str) -> None:
+    def set(self, status: int, message: str, route: str, request_id: str) -> None:
         self._words[0] = 0
         self._words[1] = status
         self._message.set(message)
+        self._route.set(route)
+        self._request_id.set(request_id)
         self._words[0] = time_ns()
 
     def get(self) -> RecentError:
-        return RecentError(self._words[0], self._words[1], self._message.get())
+        return RecentError(
+            self._words[0], self._words[1], self._message.get(), self._route.get(), self._request_id.get()
+        )
 
 
 class RecentErrors:
@@ -137,9 +174,9 @@ class RecentErrors:
         self._next = cycle(sorted(tables.errors[gateway], key=lambda slot: slot.get().at))
         """This gateway's slots, oldest first, since a previous process may have filled some."""
 
-    def record(self, status: int, message: str) -> None:
+    def record(self, status: int, message: str, route: str, request_id: str) -> None:
         """Record an error with the current time."""
-        next(self._next).set(status, message)
+        next(self._next).set(status, message, route, request_id)
 
     def latest(self) -> list[RecentError]:
         """Return the latest errors of all gateways, oldest first."""

@@ -583,6 +583,7 @@ class Supervisor:
         pause = self._records[server.role].end()
         fields = {"role": server.role, "status": describe_status(status), "restart_in": pause}
         logger.warning("process ended", extra=fields)
+        self._count_restart(server.role, status)
         for worker in workers:
             table.exits_since_ready[worker] += not table.ready[worker]
         if table.has_loaded(server.worker_set) or demote_crashed_engine(self.arena, server.worker_set, status):
@@ -603,6 +604,7 @@ class Supervisor:
         logger.warning(
             "process ended", extra={"role": role, "status": describe_status(status), "restart_in": pause, **fields}
         )
+        self._count_restart(role, status)
         if role == FORK_SERVER:
             self._handle_fork_server_exit()
         elif role in self._gateways:
@@ -615,6 +617,14 @@ class Supervisor:
             raise error_from_exit_code(os.waitstatus_to_exitcode(status), message)
         if record.early_exits >= _MAX_EARLY_EXITS and not self._started:
             raise StartupError(f"the {role} process {describe_status(status)} {record.early_exits} times in a row")
+
+    def _count_restart(self, role: str, status: int) -> None:
+        """Record a restart for the web UI. The role of a prediction process is only a number, so name its members."""
+        if role.isdigit():
+            cells = self.arena.geometry.processes[int(role)]
+            members = dict.fromkeys(self.arena.config.cells[cell].member for cell in cells)
+            role = f"the process of {', '.join(members)}"
+        self.arena.gateway_tables.restarts.record(f"{role} {describe_status(status)}")
 
     def _update_arena_after_exit(self, role: str, status: int) -> None:
         if role.isdigit():

@@ -309,7 +309,7 @@ def test_ui_sends_a_file_unchanged_beside_the_columns(url: str, tmp_path: Path) 
     Image.new("RGB", (8, 8), "red").save(photo)
     with Browser(find_chromium(), tmp_path) as browser:
         browser.open(f"{url}/")
-        browser.shows("✓ ready", "title Text")
+        browser.shows("Traffic", "title Text")
         browser.choose("input[aria-label=photo]", photo)
         browser.type("textarea[name=day]", "2024-01-31")
         browser.type("textarea[name=body]", "some text")

@@ -18,9 +18,19 @@ _MAX_PATH_BYTES = 200
 
 
 def report_request(
-    routes: RouteCounters, request: HttpRequest, route: str, status: int, nanoseconds: int, *, logs_all: bool = True
-) -> None:
-    """Count and log a request that has ended. `route` is empty unless the app's framework has named it."""
+    routes: RouteCounters,
+    request: HttpRequest,
+    route: str,
+    status: int,
+    nanoseconds: int,
+    *,
+    logs_all: bool = True,
+    request_id: str = "",
+) -> str:
+    """Count and log a request that has ended, and return the label of its route.
+
+    `route` is empty unless the app's framework has named it.
+    """
     # Any path that a scanner invents may get a redirect or a client error.
     is_real = bool(route) or not 300 <= status < 500
     label = routes.admit_route(route or guess_route(request.path), is_real=is_real)
@@ -31,4 +41,7 @@ def report_request(
     if (has_failed or logs_all) and logger.isEnabledFor(level):
         path = request.path[:_MAX_PATH_BYTES].decode("latin-1")
         fields = {"route": label, "status": status, "ms": round(nanoseconds / 1e6, 1), "client": request.client[0]}
+        if request_id:
+            fields["request_id"] = request_id
         logger.log(level, "%s %s %d", request.method, path, status, extra=fields)
+    return label

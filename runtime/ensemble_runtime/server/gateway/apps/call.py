@@ -32,7 +32,7 @@ from ensemble_runtime.server.gateway.errors import (
 from ensemble_runtime.server.gateway.http.headers import merge_headers
 from ensemble_runtime.server.gateway.protocol.encoder import outcome_error
 from ensemble_runtime.server.gateway.protocol.metadata import describe_liveness, describe_readiness
-from ensemble_runtime.server.gateway.protocol.parameters import REQUEST_HEADERS, REQUEST_ID_HEADER
+from ensemble_runtime.server.gateway.protocol.parameters import MAX_LOGGED_ID_LENGTH, REQUEST_HEADERS, REQUEST_ID_HEADER
 from ensemble_runtime.server.gateway.response import Response, error_response
 from ensemble_runtime.server.shm.transform_channel import Responded
 
@@ -108,10 +108,17 @@ class AppCall:
         self._lease: ItemLease | None = None
         self._api_client: ApiClient | None = None
         self._trace = None if service.tracer is None else service.tracer.begin(self._read_identifiers())
+        service.waiting.open.add(self)
         if service.clients is not None:
             self._authenticate()
         if length > service.max_body:
             self.fail(payload_too_large(service.max_body))
+
+    @property
+    def waiting_since(self) -> int | None:
+        """See `waiting.OpenRequest`. A stream may last for hours, and its client is served meanwhile."""
+        is_uploading = not self.has_body and not self.pending_bytes
+        return None if is_uploading or self._status else self._started
 
     def _read_identifiers(self) -> dict[str, str]:
         return dict(merge_headers(header for header in self.request.headers if header[0] in _IDENTIFYING_HEADERS))
@@ -218,8 +225,7 @@ class AppCall:
         on_outcome: Callable[[InferenceOutcome], None] = self._handle_outcome
         log = service.prediction_log
         if log is not None and self._is_prediction() and log.should_sample():
-            request_id = self._read_identifiers().get(REQUEST_ID_HEADER) or token_hex(16)
-            options, on_outcome = log.watch(request_id, (), cast(Lease, lease), options, on_outcome)
+            options, on_outcome = log.watch(self._choose_id(), (), cast(Lease, lease), options, on_outcome)
         cast("ItemPipeline", service.pipeline).submit(lease, options, on_outcome)
 
     def _is_prediction(self) -> bool:
@@ -257,14 +263,14 @@ class AppCall:
         if not self._has_response:
             self._reject(outcome_error(outcome))
             return
+        error = None
         if self._status < 400:
             self._service.counters.record_success(1, self._started, self._submitted, finished)
         else:
             reason = FailureReason.INVALID if self._status < 500 else FailureReason.INTERNAL
             error = RequestError(self._status, f"the app has responded with {self._status}", reason)
-            self._service.record_failure(error, self._started)
         self._end(self._status)
-        self._report(self._status)
+        self._report(self._status, error)
         self._connection.finish_call()
 
     def _is_health_check(self) -> bool:
@@ -289,10 +295,10 @@ class AppCall:
         self._end(error.status)
         if self._is_health_check():
             return
-        self._report(error.status)
         if self._has_turn:
-            self._service.record_failure(error, self._started)
+            self._report(error.status, error)
         else:
+            self._report(error.status)
             self._service.counters.record_rejection("http", error, is_inference=True)
 
     def cancel(self) -> None:
@@ -302,14 +308,27 @@ class AppCall:
             self._end(_CLIENT_CLOSED_STATUS)
             self._report(self._status or _CLIENT_CLOSED_STATUS)
 
-    def _report(self, status: int) -> None:
-        assert self._service.routes is not None
+    def _report(self, status: int, error: RequestError | None = None) -> None:
+        """Log the request, and count its `error`. A server error has the same ID in the log and in the web UI."""
+        service = self._service
+        assert service.routes is not None
+        request_id = ""
+        if status >= 500:
+            request_id = self._choose_id()[:MAX_LOGGED_ID_LENGTH]
         nanoseconds = perf_counter_ns() - self._started
-        logs_all = self._service.config.serving.access_log is not False
-        report_request(self._service.routes, self.request, self._route, status, nanoseconds, logs_all=logs_all)
+        logs_all = service.config.serving.access_log is not False
+        route = report_request(
+            service.routes, self.request, self._route, status, nanoseconds, logs_all=logs_all, request_id=request_id
+        )
+        if error is not None:
+            service.record_failure(error, self._started, f"{self.request.method} {route}", request_id)
+
+    def _choose_id(self) -> str:
+        return self._read_identifiers().get(REQUEST_ID_HEADER) or token_hex(16)
 
     def _end(self, status: int) -> None:
         self.is_done = True
+        self._service.waiting.open.discard(self)
         self.pending_bytes = 0
         self._parts.clear()
         self._release_body()

@@ -111,6 +111,7 @@ class GrpcService:
         size = sum(map(len, parts))
         call = InferenceCall(self._service, size, len(parts[0]), client, trace)
         call.request_id = request.id
+        call.route = "gRPC"
         try:
             if size <= INLINE_BYTES:
                 call.feed(b"".join(parts))

@@ -31,6 +31,7 @@ from ensemble_runtime.server.gateway.protocol.columns import DISCARDED, Field, I
 from ensemble_runtime.server.gateway.protocol.json_tensors import list_elements
 from ensemble_runtime.util.trace_context import TRACE_HEADERS
 
+MAX_LOGGED_ID_LENGTH = 128
 REQUEST_ID_HEADER = "x-request-id"
 REQUEST_HEADERS = (*TRACE_HEADERS, REQUEST_ID_HEADER)
 """The headers that identify one request, and so differ in each."""

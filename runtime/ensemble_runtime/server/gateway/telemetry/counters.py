@@ -11,6 +11,7 @@ from time import perf_counter_ns, time
 from typing import Any, Literal, NamedTuple
 
 from ensemble_runtime.server.gateway.errors import FailureReason, RequestError
+from ensemble_runtime.server.gateway.telemetry.waiting import Waiting
 from ensemble_runtime.server.shm.gateway_tables import REQUEST_WORDS, SharedCounters
 
 LATENCY_BOUNDS_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
@@ -199,7 +200,9 @@ class _Sample(NamedTuple):
     time: float
     rows: int
     failed: int
+    invalid: int
     buckets: list[int]
+    waiting: int
 
 
 class RequestHistory:
@@ -208,24 +211,39 @@ class RequestHistory:
     def __init__(self, counters: RequestCounters) -> None:
         self._counters = counters
         self._samples: deque[_Sample] = deque(maxlen=HISTORY_SECONDS // SAMPLE_SECONDS + 1)
+        self._peak_waiting = 0
 
-    def sample(self, now: float) -> None:
+    def sample(self, now: float, waiting: Waiting) -> None:
         """Record the counters if a sample is due. `now` is a monotonic time in seconds."""
-        counters = self._counters
+        self._peak_waiting = max(self._peak_waiting, waiting.requests)
         if not self._samples or round(now - self._samples[-1].time) >= SAMPLE_SECONDS:
-            self._samples.append(_Sample(now, counters.rows, sum(counters.failed.values()), counters.fine_buckets))
+            self._samples.append(self._read_sample(now, waiting))
+            self._peak_waiting = 0
 
-    def get_intervals(self, now: float) -> list[dict[str, Any]]:
-        """Return the age of each interval's end, its length, its rows, its failures, and its requests by bucket."""
+    def get_intervals(self, now: float, waiting: Waiting) -> list[dict[str, Any]]:
+        """Return the traffic between the samples, oldest first. The last interval is incomplete, and ends now.
+
+        `age` is that of an interval's end, and `waiting` is the peak of the waiting requests. `invalid` counts the
+        failures that their clients have caused, and `latency` the successful requests by bucket.
+        """
         intervals = []
-        for start, end in pairwise(self._samples):
+        for start, end in pairwise([*self._samples, self._read_sample(now, waiting)]):
             counts = map(sub, end.buckets, start.buckets)
             interval = {
                 "age": round(now - end.time, 1),
                 "seconds": round(end.time - start.time, 2),
                 "rows": end.rows - start.rows,
                 "failed": end.failed - start.failed,
+                "invalid": end.invalid - start.invalid,
+                "waiting": end.waiting,
                 "latency": [[bucket, count] for bucket, count in enumerate(counts) if count],
             }
             intervals.append(interval)
         return intervals
+
+    def _read_sample(self, now: float, waiting: Waiting) -> _Sample:
+        counters = self._counters
+        failed = counters.failed
+        invalid = failed[FailureReason.INVALID]
+        peak_waiting = max(self._peak_waiting, waiting.requests)
+        return _Sample(now, counters.rows, sum(failed.values()), invalid, counters.fine_buckets, peak_waiting)

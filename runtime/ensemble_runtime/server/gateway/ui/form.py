@@ -8,6 +8,7 @@ from __future__ import annotations
 import csv
 import json
 import math
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from io import BytesIO, StringIO
@@ -18,7 +19,13 @@ import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.config.base import DEFAULT_EXAMPLES, ColumnType, Datatype
-from ensemble_runtime.config.example_requests import has_named_columns, list_column_types, list_configuration_examples
+from ensemble_runtime.config.example_requests import (
+    NULL_TEXT,
+    has_named_columns,
+    has_visible_examples,
+    list_column_types,
+    list_configuration_examples,
+)
 from ensemble_runtime.config.record_columns import list_record_keys, order_columns
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.config.transforms.spec import name_record_results
@@ -26,7 +33,7 @@ from ensemble_runtime.data.tables.columns import find_columns
 from ensemble_runtime.data.tables.csv.reader import limit_request_columns, read_table
 from ensemble_runtime.data.tables.decoding import decode_lines
 from ensemble_runtime.data.tables.file_records import KnownColumns, read_csv_request
-from ensemble_runtime.data.tables.parsing import Warn
+from ensemble_runtime.data.tables.parsing import NULL_WORDS, Warn
 from ensemble_runtime.data.tables.sent_requests import ROW_KEYS, Record, RequestReader, load_json_exactly
 from ensemble_runtime.data.tables.table_schema import TableSchema
 from ensemble_runtime.errors import DataError
@@ -37,10 +44,10 @@ _MAX_KEYS = 2048
 """A wider table gets one field for each input."""
 _MAX_EXAMPLES = 16
 _MAX_EXAMPLE_VALUES = 1024
-_NULL_TEXT = "\uffff"
-"""The null of a Text column."""
 _SOURCE = "the file"
 _KINDS = {ColumnType.FLOAT: "number", ColumnType.INTEGER: "number", ColumnType.BOOLEAN: "boolean"}
+_NUMBER_CELL = re.compile(r"[-+\u2212]?[\d.,]*(e[-+]?\d+)?|true|false", re.IGNORECASE)
+_DECIMAL_COMMA_CELL = re.compile(r"[-+\u2212]?\d+(,\d+)?")
 
 
 class _Key(NamedTuple):
@@ -51,6 +58,8 @@ class _Key(NamedTuple):
     """The field that the form shows: "number", "text", "boolean", "JSON", "file" or "omitted"."""
     type: str = ""
     examples: Sequence[str] = ()
+    synthetic: str = ""
+    """If the examples are only placeholders, the `ColumnType` of the random values that may replace them."""
 
 
 def describe_record(config: RuntimeConfig) -> dict[str, Any]:
@@ -86,11 +95,13 @@ def _list_keys(spec: ItemSpec, config: RuntimeConfig) -> Iterator[_Key]:
     cells = list_configuration_examples(spec, config)
     for position, (name, column_type) in enumerate(zip(names, list_column_types(spec), strict=True)):
         kind = "JSON" if spec.is_json else _KINDS.get(column_type, "text" if spec.text else "number")
-        synthetic = DEFAULT_EXAMPLES[ColumnType.INTEGER if kind == "number" else column_type]
-        texts = cells[position :: len(names)][:_MAX_EXAMPLES] or synthetic
+        defaults = DEFAULT_EXAMPLES[ColumnType.INTEGER if kind == "number" else column_type]
+        texts = cells[position :: len(names)][:_MAX_EXAMPLES] or defaults
         examples = [_spell_example(text, kind, column_type) for text in texts]
         has_own_type = spec.column_types is not None and not spec.is_json
-        yield _Key(name, kind, column_type.value if has_own_type else "", examples)
+        is_synthetic = column_type in _KINDS and not has_visible_examples(spec)
+        synthetic = column_type.value if is_synthetic else ""
+        yield _Key(name, kind, column_type.value if has_own_type else "", examples, synthetic)
 
 
 def _describe_array(spec: ItemSpec) -> _Key:
@@ -102,12 +113,14 @@ def _describe_array(spec: ItemSpec) -> _Key:
     if math.prod(shape) > _MAX_EXAMPLE_VALUES:
         return _Key(spec.name, kind)
     values = np.full(shape, DEFAULT_EXAMPLES[ColumnType.TEXT][0]) if spec.text else np.zeros(shape, spec.numpy)
-    return _Key(spec.name, kind, examples=[json.dumps(values.tolist())])
+    types = {"f": ColumnType.FLOAT.value, "b": ColumnType.BOOLEAN.value, "U": ""}
+    synthetic = types.get(values.dtype.kind, ColumnType.INTEGER.value)
+    return _Key(spec.name, kind, examples=[json.dumps(values.tolist())], synthetic=synthetic)
 
 
 def _spell_example(text: str, kind: str, column_type: ColumnType) -> str:
     """Return the JSON of a cell of `examples`."""
-    is_null = text == (_NULL_TEXT if column_type is ColumnType.TEXT else "")
+    is_null = text == (NULL_TEXT if column_type is ColumnType.TEXT else "")
     if is_null:
         return "null"
     if kind == "boolean":
@@ -174,9 +187,10 @@ def _read_csv(text: str, inputs: Sequence[ItemSpec], warn: Warn) -> Record:
     """Read a table as `ensemblectl predict` does. Its columns get the spelling of the keys that they match."""
     names = _list_key_names(inputs)
     is_one_line = len(text.strip().splitlines()) == 1
+    known = _list_known_columns(inputs)
     if is_one_line:
-        text = _add_header(text.strip("\r\n"), names)
-    record = read_csv_request(text.encode(), _SOURCE, MAX_FILE_BYTES, warn, _list_known_columns(inputs))[0]
+        text = _add_header(text.strip("\r\n"), names, known, warn)
+    record = read_csv_request(text.encode(), _SOURCE, MAX_FILE_BYTES, warn, known)[0]
 
     keys = {column: name for name, column in find_columns(names, record).items()}
     if not keys:
@@ -190,16 +204,48 @@ def _read_csv(text: str, inputs: Sequence[ItemSpec], warn: Warn) -> Record:
     return named
 
 
-def _add_header(row: str, names: Sequence[str]) -> str:
+def _add_header(row: str, names: Sequence[str], known: KnownColumns, warn: Warn) -> str:
     """Return a table for a row whose cells are in the order of the keys."""
-    delimiter = next((character for character in "\t;," if character in row), " ")
-    cells = row.split() if delimiter == " " else next(csv.reader([row], delimiter=delimiter, skipinitialspace=True))
+    delimiter, cells = _split_row(row)
     if len(cells) != len(names):
-        raise DataError(f"the row: got {len(cells)} cells, expected {len(names)}; paste it with its header line")
+        cells = _select_cells(cells, names, known, warn)
     table = StringIO()
     table.write(f"sep={delimiter}\n")
     csv.writer(table, delimiter=delimiter).writerows([names, cells])
     return table.getvalue()
+
+
+def _split_row(row: str) -> tuple[str, list[str]]:
+    """Return the delimiter and the cells. Spaces separate numbers with decimal commas, as in "6,1 2,8"."""
+    words = [word.removesuffix(",") for word in row.split()]
+    has_cell_separator = "\t" in row or row.rstrip().endswith(",")
+    has_spaced_numbers = len(words) > 1 and all(map(_DECIMAL_COMMA_CELL.fullmatch, words))
+    if has_spaced_numbers and not has_cell_separator:
+        return ";", words
+    delimiter = next((character for character in "\t;," if character in row), " ")
+    if delimiter == " ":
+        return delimiter, words
+    return delimiter, next(csv.reader([row], delimiter=delimiter, skipinitialspace=True))
+
+
+def _select_cells(cells: list[str], names: Sequence[str], known: KnownColumns, warn: Warn) -> list[str]:
+    """Return the first run of cells that suits the keys. A row of the user's table often has an ID or a label too."""
+    remedy = "paste it with its header line"
+    number_keys = set(known.numbers)
+    number_positions = [position for position, name in enumerate(names) if name in number_keys]
+    can_be_number = [_can_be_number(cell.strip()) for cell in cells[: _MAX_KEYS * 2]]
+    for start in range(len(can_be_number) - len(names) + 1):
+        if all(can_be_number[start + position] for position in number_positions):
+            end = start + len(names)
+            ignored = ", ".join(f"'{cell}'" for cell in [*cells[:start], *cells[end:]])[:200]
+            taken = f"cells {start + 1} to {end} of {len(cells)}"
+            warn(f"The form took {taken}, and ignored {ignored}. For others, {remedy}.")
+            return cells[start:end]
+    raise DataError(f"the row: got {len(cells)} cells, expected {len(names)}; {remedy}")
+
+
+def _can_be_number(cell: str) -> bool:
+    return cell in NULL_WORDS or _NUMBER_CELL.fullmatch(cell) is not None
 
 
 def _list_known_columns(inputs: Sequence[ItemSpec]) -> KnownColumns:

@@ -246,7 +246,12 @@ def test_ui_prompts_for_api_key(browser: Browser, start: Start, keys: Path) -> N
     enter = "document.getElementById('key').value = {!r}; document.querySelector('#door button').click()"
     browser.run(enter.format("guess"))
     browser.shows("unknown API key")
-    browser.run(enter.format(KEY))
+    browser.run(enter.format("gu\u201dess"))
+    browser.shows("invalid API key", "Sign in")
+    browser.run("sessionStorage.setItem('key /', '\u201cguess\u201d')")  # Release 0.10.0 has stored such a key.
+    browser.open(f"http://127.0.0.1:{people}/")
+    browser.shows("API key required", "Sign in")
+    browser.run(enter.format(f" \u201c{KEY}\u201d"))
     assert "Sign in" not in browser.shows("✓ ready", "digits", "cpu-0")
     browser.run("document.querySelector('#try button.main').click()")
     browser.shows("Response time", where="#answer")

@@ -309,7 +309,7 @@ def test_ui_has_a_field_for_each_column(browser: Browser, table: Table, tmp_path
         browser.shows(expected, where="#answer")
 
     browser.open(f"{table.url}/")
-    browser.shows("✓ ready", "seen Timestamp")
+    browser.shows("Traffic", "seen Timestamp")
     predict("Response time")  # the random values are valid
     table.take_rows()
 

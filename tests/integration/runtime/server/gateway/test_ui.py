@@ -8,6 +8,7 @@ import threading
 import urllib.request
 from bisect import bisect_left
 from collections.abc import Callable
+from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from ensemble_runtime.server.gateway.telemetry.counters import (
     RequestCounters,
     RequestHistory,
 )
+from ensemble_runtime.server.gateway.telemetry.waiting import Waiting
 from ensemble_runtime.server.gateway.ui.assets import load_page
 from support.browser import Browser
 from support.testbed.processes import free_ports
@@ -36,11 +38,24 @@ IRIS = [{"name": "x", "datatype": "FP32", "shape": [4], "columns": ["a", "b", "c
 PLAIN_OUTPUT = [{"name": "y", "datatype": "FP32", "shape": [4]}]
 COLUMN_VALUES = "[...'abcd'].map(name => document.querySelector(`[name=${name}]`).value).join()"
 RECORD = "/v2/ensemble/record"
+V1 = "/v1/models/digits:predict"
+ROW = b'{"instances": [[1, 2, 3, 4]]}'
 
 
 def url(served: Any) -> str:
     host, port = served.address
     return f"http://{host}:{port}/"
+
+
+def read_peak(browser: Browser, chart: str) -> float:
+    label = browser.run(f"document.getElementById('{chart}').getAttribute('aria-label')")
+    return float(re.findall(r"peak of ([\d.,]+)", label)[0].replace(",", ""))
+
+
+def read_figures(browser: Browser) -> dict[str, list[str]]:
+    """Return the value and the detail of each figure, by its name."""
+    texts = browser.run("[...document.querySelectorAll('#figures div')].map(figure => figure.innerText)")
+    return {name: lines for name, *lines in map(str.splitlines, texts)}
 
 
 def predict(browser: Browser, text: str, *expected: str) -> str:
@@ -114,7 +129,77 @@ def test_ui_shows_unready_and_unreachable_server(browser: Browser, served: Any) 
     served.pipeline.reason = ""
     browser.shows("✓ ready")
     served.stop()
-    assert "Requests/s" not in browser.shows("✗ server unreachable", "The last data arrived")
+    shown = browser.shows("✗ server unreachable", "The last data arrived")
+    assert "Requests/s" not in shown and "Placement" not in shown
+
+
+@pytest.mark.browser
+def test_ui_shows_a_hang_also_in_a_background_tab(browser: Browser, served: Any) -> None:
+    browser.open(url(served))
+    browser.shows("✓ ready", "no recent successes")
+    assert served.post(ROW, path=V1).status == 200
+    browser.shows("1 in total")
+    assert read_figures(browser)["p50 latency"][0].endswith("s")
+
+    served.pipeline.held.add("a")
+    with ExitStack() as clients:
+        for lane in ("fast", "aiohttp"):
+            clients.enter_context(served.wire()).send(served.head(ROW, lane, path=V1) + ROW)
+        assert served.wait_for_leases(2)
+        served.pipeline.has_capacity = False
+        clients.enter_context(served.wire()).send(served.head(ROW, path=V1) + ROW)
+        uploader = clients.enter_context(served.wire())  # The server waits for this client, and not the reverse.
+        uploader.send(served.head(ROW, path=V1) + ROW[:5])
+        with browser.in_background():
+            browser.shows("✗ 3 requests waiting, the oldest for", where="title")
+        figures = read_figures(browser)
+        assert figures["Waiting requests"][0] == "3" and read_peak(browser, "waiting") == 3
+        assert figures["p50 latency"] == ["\u2013", "the requests are still waiting"]
+    # Clients that give up leave nothing waiting, and get no error.
+    assert "waiting" not in browser.shows("✗ 4 of 5 requests failed in the last minute", where="#state")
+
+
+@pytest.mark.browser
+@pytest.mark.parametrize(
+    ("changes", "level", "text"),
+    [
+        ({"waiting": {"requests": 200, "oldest_seconds": 0.3}}, "good", "ready"),
+        ({"waiting": {"requests": 1, "oldest_seconds": 9}, "latency": [[10.0, 5]]}, "warning", "1 request waiting"),
+        ({"blocked_seconds": 7}, "bad", "a gateway has been blocked for 7 s"),
+        ({"history": [{"age": 0, "failed": 9, "invalid": 9, "latency": []}]}, "good", "ready"),
+        ({"history": [{"age": 0, "failed": 1, "invalid": 0, "latency": [[9, 999]]}]}, "good", "ready"),
+        ({"history": [{"age": 61, "failed": 9, "invalid": 0, "latency": []}]}, "good", "ready"),
+        ({"history": [{"age": 0, "failed": 1, "invalid": 0, "latency": [[9, 9]]}]}, "warning", "1 of 10 requests"),
+        ({"latest_restart": {"age": 61, "cause": ""}}, "good", "ready"),
+    ],
+)
+def test_ui_warns_only_of_what_clients_notice(
+    browser: Browser, served: Any, changes: dict[str, Any], level: str, text: str
+) -> None:
+    status = json.dumps(served.get("/v2/ensemble/status").json | changes)
+    browser.open(url(served))
+    browser.shows("Traffic")
+    health = browser.run(f'import("/v2/ensemble/ui/health.js").then(health => health.judgeHealth({status}, false))')
+    assert health["level"] == level and text in health["text"]
+
+
+@pytest.mark.browser
+def test_ui_keeps_its_charts_through_an_outage(browser: Browser, start: Start) -> None:
+    (port,) = free_ports(1)
+    first = start(serving={"pagePort": port})
+    first.pipeline.delays = {"a": 0.11}
+    assert first.post(ROW, path=V1).status == 200
+    browser.open(f"http://127.0.0.1:{port}/")
+    browser.shows("✓ ready")
+    first.stop()
+    browser.shows("✗ server unreachable", "Old data: the charts end at")
+    assert browser.run("document.getElementById('latency').checkVisibility()")
+    assert read_peak(browser, "latency") >= 100
+    assert "now" not in browser.run("document.getElementById('latency').textContent")
+
+    start(serving={"pagePort": port})
+    assert "Old data" not in browser.shows("⚠ the server restarted", "Requests/s")
+    assert read_peak(browser, "latency") >= 100, "the new server has no history"
 
 
 @pytest.mark.browser
@@ -188,10 +273,21 @@ def test_histogram_counts_each_latency_in_its_bucket(monkeypatch: pytest.MonkeyP
 def test_ui_shows_server_errors_but_not_client_input(browser: Browser, served: Any) -> None:
     row = {"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 4], "data": [1, 2, 3, 4]}]}
     served.pipeline.failing = {"b": "<b>broken</b>"}
-    assert served.post_json(row).status == 500
+    assert served.post_json(row | {"id": "in-body"}).status == 500
+    assert served.post(ROW, "aiohttp", path=V1, X_Request_Id="in-header").status == 500
+    logged_id = served.post(ROW, path="/invocations", Content_Type="application/json").json["error"].split()[-1]
     assert served.post_json({"inputs": [{"name": "a secret"}]}).status == 400
+    served.pipeline.held.add("a")
+    assert served.post_json(row | {"parameters": {"timeout": 1000}}).status == 504
     browser.open(url(served))
-    shown = browser.shows("500 · members failed: b: <b>broken</b>", "See the server log", "invalid 1")
+    shown = browser.shows(
+        "500\tPOST /v2/models/digits/infer\tin-body\tmembers failed: b: <b>broken</b>",
+        f"500\tPOST {V1}\tin-header",
+        f"500\tPOST /invocations\t{logged_id}",
+        "504\tPOST /v2/models/digits/infer\tnone sent\ttimed out",
+        "See the server log",
+        "invalid 1",
+    )
     assert "secret" not in shown
 
 
@@ -307,9 +403,73 @@ def test_ui_reads_files_and_pasted_tables_by_column_name(browser: Browser, start
     browser.shows("ensemble\t-5\t6\t7\t8", where="#answer")
     browser.paste("[name=a]", "a,b,d\n1,2,4")
     browser.shows("lacks these keys: c", where="#notes")
-    browser.paste("[name=a]", "17\t1\t2\t3\t4")
-    browser.shows("got 5 cells, expected 4", where="#answer")
-    assert browser.run(COLUMN_VALUES) == ",,,"
+
+
+@pytest.mark.browser
+def test_ui_takes_a_longer_row_and_keeps_it_after_an_error(browser: Browser, start: Start, tmp_path: Path) -> None:
+    browser.open(url(start(tensors=IRIS, outputs=[PLAIN_OUTPUT[0] | {"kind": "Regression"}], members=["m"])))
+    assert "Load a CSV or JSON file" in browser.shows("✓ ready")
+    browser.paste("[name=a]", "flower 17\t5\t6\t7\t8\tsetosa")
+    browser.shows("cells 2 to 5 of 6", "'flower 17', 'setosa'", where="#notes")
+    for text, cause in {"1\t2\t3": "got 3 cells", '{"a": ': "not valid JSON", '{"e": 1}': "no key"}.items():
+        browser.paste("[name=a]", text)
+        browser.shows(cause, "kept its earlier values", where="#answer")
+    Image.new("L", (8, 8)).save(tmp_path / "photo.jpg")
+    browser.choose("#file", tmp_path / "photo.jpg")
+    browser.shows("photo.jpg: got an image", where="#answer")
+    browser.run("document.querySelector('button.main').click()")
+    browser.shows("ensemble\t5\t6\t7\t8", where="#answer")
+
+    # The form is sent before the server has parsed the paste.
+    browser.run("document.getElementById('try').addEventListener('paste', event => event.target.form.requestSubmit())")
+    browser.paste("[name=a]", "1\t2\t3\t4")
+    browser.shows("ensemble\t1\t2\t3\t4", where="#answer")
+
+
+@pytest.mark.browser
+def test_ui_keeps_a_tensor_after_a_rejected_file(browser: Browser, served: Any, tmp_path: Path) -> None:
+    (tmp_path / "other.json").write_text('{"z": [1]}')
+    browser.open(url(served))
+    browser.shows("✓ ready")
+    browser.type("#input0", "5 6 7 8")
+    browser.choose("#file", tmp_path / "other.json")
+    browser.shows("no value for the input 'x'", where="#answer")
+    assert browser.run("document.getElementById('input0').value") == "5 6 7 8"
+
+
+@pytest.mark.browser
+@pytest.mark.parametrize(
+    ("size", "results"),
+    [
+        (2, dict.fromkeys(("6,1 2,8", "6,1\n2,8", "6,1, 2,8", "[6,1, 2,8]"), "6.1\t2.8") | {"6,1": "6\t1"}),
+        (-1, dict.fromkeys(("6,1\t2,8\n", "6,1; 2,8"), "6.1\t2.8") | {"[6,1]": "6\t1", "6, 1, 2": "6\t1\t2"}),
+        (-1, dict.fromkeys(("6,1 2,8", "6,1\n2,8", "6,1", "[6,1, 2,8]"), "'6,1' may be one number or two")),
+        (-1, {"1,234\t5": "value 1 is '1,234'", "1 234,5\t6": "value 1 is '1 234,5'"}),
+    ],
+)
+def test_ui_never_splits_a_cell_at_its_decimal_comma(
+    browser: Browser, start: Start, size: int, results: dict[str, str]
+) -> None:
+    tensor = {"name": "x", "datatype": "FP64", "shape": [size]}
+    browser.open(url(start(tensors=[tensor], members=["m"], combination={"predictions": "Values"})))
+    for text, expected in results.items():
+        is_error = "'" in expected
+        predict(browser, text, expected if is_error else f"ensemble\t{expected}\n")
+
+
+@pytest.mark.browser
+@pytest.mark.parametrize("is_public", [True, False])
+def test_ui_shows_other_values_with_each_click(browser: Browser, start: Start, is_public: bool) -> None:
+    table = IRIS[0] | {"examples": ["71", "72", "73", "74", "81", "82", "83", "84"], "publicExamples": is_public}
+    browser.open(url(start(tensors=[table], outputs=PLAIN_OUTPUT)))
+    browser.shows("✓ ready")
+    rows = [browser.run(f"document.getElementById('random').click(); {COLUMN_VALUES}") for _ in range(2)]
+    if is_public:
+        assert rows == ["81,82,83,84", "71,72,73,74"]
+        return
+    values = [float(value) for row in rows for value in row.split(",")]
+    assert len(set(values)) > 4 and max(values) < 10
+    browser.shows("synthetic", where="#notes")
 
 
 @pytest.mark.browser
@@ -338,6 +498,10 @@ def test_ui_keeps_a_decimal_comma_in_its_field(browser: Browser, start: Start) -
         ('{"columns": ["a", "b", "c", "d"], "data": [[1, 2, 3, 18446744073709551617]]}', "1 2 3 18446744073709551617"),
         ('\ufeff{"instances": [{"a": 1, "b": "2", "c": null, "d": [4]}]}', '1 "2" null [4]'),
         ("[1, 2, 3, 4]", "1 2 3 4"),
+        ("1,2,3,4,0", "1 2 3 4"),
+        ("2024-01-31;1,5;;NA;4;setosa", "1.5 null null 4"),
+        ("6,1 2,8 4,7 1,2", "6.1 2.8 4.7 1.2"),
+        ("6,1, 2,8, 4,7, 1", "6.1 2.8 4.7 1"),
     ],
 )
 def test_record_endpoint_reads_rows_as_people_paste_them(start: Start, text: str, values: str) -> None:
@@ -348,7 +512,8 @@ def test_record_endpoint_reads_rows_as_people_paste_them(start: Start, text: str
 def test_record_endpoint_rejects_what_it_cannot_place(start: Start) -> None:
     served = start(tensors=IRIS, outputs=PLAIN_OUTPUT)
     causes = {
-        b"7,1,2,3,4": "got 5 cells",
+        b"1,2,3": "got 3 cells",
+        b"1,2,setosa,3,4": "got 5 cells",
         b"1,234;2;3;4": "thousands",
         b"e,f\n1,2": "add a header",
         b'{"a": ': "not valid JSON",
@@ -523,8 +688,9 @@ def test_history_keeps_five_minutes_of_intervals() -> None:
     history = RequestHistory(counters)
     for second in range(401):
         counters.record_success(2, 0, 0, 0)
-        history.sample(second)
-    intervals = history.get_intervals(402)
+        history.sample(second, Waiting(1000 - second, 0))
+    *intervals, incomplete = history.get_intervals(402, Waiting(7, 0))
+    assert (incomplete["age"], incomplete["seconds"], incomplete["waiting"], intervals[-1]["waiting"]) == (0, 2, 7, 604)
     assert [interval["age"] for interval in intervals] == list(range(297, 0, -5))
     assert {(x["seconds"], x["rows"], sum(count for _, count in x["latency"])) for x in intervals} == {(5, 10, 5)}
 
@@ -536,13 +702,12 @@ def test_ui_charts_traffic_from_before_it_was_opened(
     monkeypatch.setattr("ensemble_runtime.server.gateway.telemetry.counters.SAMPLE_SECONDS", 1)
     served = start()
     served.pipeline.delays = {"a": 0.11}
-    while not any(interval["rows"] for interval in served.get("/v2/ensemble/status").json["history"]):
+    while not any(interval["rows"] for interval in served.get("/v2/ensemble/status").json["history"][:-1]):
         served.post_json({"instances": [[1, 2, 3, 4]]}, path="/v1/models/digits:predict")
     browser.open(url(served))
     browser.shows("✓ ready", "5 min")
     for chart, least in (("throughput", 1), ("latency", 100)):
-        label = browser.run(f"document.getElementById('{chart}').getAttribute('aria-label')")
-        assert float(re.findall(r"peak of ([\d.,]+)", label)[0].replace(",", "")) >= least
+        assert read_peak(browser, chart) >= least
         assert browser.run(f"document.querySelector('#{chart} path').getAttribute('d')").startswith("M")
 
 
@@ -604,6 +769,6 @@ def test_ui_is_small_and_has_enough_contrast() -> None:
     assert len(schemes) == 2
     for scheme in schemes:
         colours = dict(re.findall(r"--(\w+): #([0-9a-f]+)", scheme))
-        for name in ("ink", "soft", "fill", "good", "bad"):
+        for name in ("ink", "soft", "fill", "good", "warning", "bad"):
             low, high = sorted((luminance(colours[name]), luminance(colours["paper"])))
             assert (high + 0.05) / (low + 0.05) >= 4.5, name

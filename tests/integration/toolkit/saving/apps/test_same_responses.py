@@ -189,8 +189,16 @@ def test_own_routes_are_on_other_ports_and_take_no_records(servers):
 
 @pytest.mark.browser
 @pytest.mark.parametrize("service", ["flask"], indirect=True)
-def test_web_ui_shows_the_traffic_and_no_form(servers, tmp_path):
+def test_web_ui_shows_errors_and_waiting_clients_but_no_form(servers, tmp_path):
+    _, ours = servers
+    assert ours.get("/status/500?token=private", headers={"X-Request-Id": "order-17"}).status_code == 500
     with Browser(find_chromium(), tmp_path) as browser:
-        browser.open(f"{servers[1].ui_url}/")
-        browser.shows("Traffic")
+        browser.open(f"{ours.ui_url}/")
+        assert "private" not in browser.shows("Traffic", "500\tGET /status/<int:code>\torder-17")
+        assert "order-17" in ours.log.read_text()
         assert not browser.run("document.getElementById('try').checkVisibility()")
+
+        # The client of a stream is being served. The other one waits, whether or not it has a thread.
+        with ours.get("/stream?count=100&size=1&pause=0.2", stream=True), ours.connect() as client:
+            client.sendall(b"GET /sleep?seconds=5 HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            browser.shows("1 request waiting", where="#state")

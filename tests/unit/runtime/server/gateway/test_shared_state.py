@@ -1,10 +1,12 @@
-"""Counters, client limits, regions and recent errors are shared between gateways."""
+"""Counters, client limits, regions, waiting requests and recent errors are shared between gateways."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from time import monotonic_ns, perf_counter_ns
+from typing import NamedTuple
 
 import pytest
 
@@ -13,6 +15,7 @@ from ensemble_runtime.server.gateway.auth import ApiClient, ApiKeyStore
 from ensemble_runtime.server.gateway.errors import FailureReason, RequestError
 from ensemble_runtime.server.gateway.protocol.shared_memory import RegionSlice, SharedMemoryRegistry
 from ensemble_runtime.server.gateway.telemetry.counters import RequestCounters
+from ensemble_runtime.server.gateway.telemetry.waiting import WaitingRequests
 from ensemble_runtime.server.shm.gateway_tables import GatewayTables, RecentErrors, SharedCounters
 from support.stepped_pipeline import arena_of, make_config
 
@@ -49,6 +52,24 @@ def test_counters_sum_over_gateways(tables: GatewayTables) -> None:
         assert (one.succeeded, one.rows, one.failed[FailureReason.REJECTED]) == (2, 5, 2)
         assert one.missing == {"a": 0, "b": 2, "c": 0}
         assert one.last_inference_ms() == counters[0].last_inference_ms() > 0
+
+
+class Request(NamedTuple):
+    waiting_since: int | None
+
+
+def test_waiting_requests_span_gateways(tables: GatewayTables) -> None:
+    first, second = (WaitingRequests(tables, gateway) for gateway in GATEWAYS)
+    first.open |= {Request(perf_counter_ns()), Request(None)}
+    second.open.add(Request(perf_counter_ns() - 100 * 10**9))
+    second.measure()
+    tables.heartbeats[1][0] = monotonic_ns() - 100 * 10**9
+    assert first.measure() == (2, pytest.approx(100, abs=20))
+    assert first.measure_blocked_seconds() >= 100
+
+    tables.forget(1)
+    assert first.measure() == (1, pytest.approx(0, abs=20))
+    assert first.measure_blocked_seconds() == 0
 
 
 def test_client_limit_spans_gateways(tables: GatewayTables, tmp_path: Path) -> None:
@@ -107,7 +128,7 @@ def test_oversized_registration_changes_nothing(regions: list[SharedMemoryRegist
 def test_recent_errors_stay_ordered_across_restart(tables: GatewayTables) -> None:
     first, second = (RecentErrors(tables, gateway) for gateway in GATEWAYS)
     for number in range(14):
-        (first if number % 3 else second).record(500, str(number))
+        (first if number % 3 else second).record(500, str(number), "gRPC", "")
     successor = RecentErrors(tables, 0)
-    successor.record(503, "14")
+    successor.record(503, "14", "gRPC", "")
     assert [record.message for record in second.latest()] == [str(number) for number in range(5, 15)]

@@ -1,9 +1,11 @@
-// Draws the throughput, the errors and the latency of the last five minutes.
+// Draws the throughput, the waiting requests, the errors and the latency of the last five minutes.
 
 import {byId} from "./dom.js";
 import {formatNumber, range, sum} from "./numbers.js";
 
 const CHART_SECONDS = 300;
+/** The rates of a shorter interval are mostly noise. */
+const MIN_RATE_SECONDS = 1;
 const MAX_TICKS = 4;
 const MARGINS = {left: 44, right: 16, top: 10};
 const BOTTOM = 138;
@@ -21,15 +23,37 @@ export function estimateQuantile(buckets, bounds, share) {
   return null;
 }
 
-export function showCharts({history, latency_bounds: bounds}, unit) {
-  const listPoints = getValue => history.map(interval => ({age: interval.age, value: getValue(interval)}));
-  const listLatencies = share => listPoints(({latency}) => {
+/** Returns the server's history behind the older part of an earlier one, which a restarted server has lost. */
+export function extendHistory(earlier, elapsedSeconds, history) {
+  const covered = Math.max(0, ...history.map(interval => interval.age + interval.seconds));
+  const aged = earlier.map(interval => ({...interval, age: interval.age + elapsedSeconds}));
+  return [...aged.filter(({age}) => age > covered + 1 && age <= CHART_SECONDS), ...history];
+}
+
+/** Returns a point for each interval, and one without a value for each outage between them. */
+function listPoints(history, getValue) {
+  const points = [];
+  for (const interval of history) {
+    const start = interval.age + interval.seconds;
+    const followsGap = points.length > 0 && points.at(-1).age > start + 1;
+    if (followsGap) points.push({age: start, value: null});
+    points.push({age: interval.age, value: getValue(interval)});
+  }
+  return points;
+}
+
+/** `end` is the label of the right edge. */
+export function showCharts(history, bounds, unit, end) {
+  const longIntervals = history.filter(interval => interval.seconds >= MIN_RATE_SECONDS);
+  const listRates = counter => listPoints(longIntervals, interval => interval[counter] / interval.seconds);
+  const listLatencies = share => listPoints(history, ({latency}) => {
     return latency.length ? 1000 * estimateQuantile(latency, bounds, share) : null;
   });
   byId("rate").textContent = `Throughput (${unit})`;
-  drawChart(byId("throughput"), unit, [listPoints(({rows, seconds}) => rows / seconds)]);
-  drawChart(byId("errors"), "errors/s", [[], listPoints(({failed, seconds}) => failed / seconds)]);
-  drawChart(byId("latency"), "ms", [listLatencies(.5), listLatencies(.99)]);
+  drawChart(byId("throughput"), unit, end, [listRates("rows")]);
+  drawChart(byId("waiting"), "requests", end, [listPoints(history, interval => interval.waiting)]);
+  drawChart(byId("errors"), "errors/s", end, [[], listRates("failed")]);
+  drawChart(byId("latency"), "ms", end, [listLatencies(.5), listLatencies(.99)]);
 }
 
 function addShape(svg, tag, attributes, text = "") {
@@ -47,7 +71,7 @@ function listTicks(peak) {
 }
 
 /** A series lists points with an age in seconds. The value null interrupts its line. */
-function drawChart(svg, unit, series) {
+function drawChart(svg, unit, end, series) {
   const peak = Math.max(0, ...series.flat().map(point => point.value ?? 0));
   const ticks = listTicks(peak);
   const right = svg.clientWidth - MARGINS.right;
@@ -63,7 +87,7 @@ function drawChart(svg, unit, series) {
   for (const minutes of range(CHART_SECONDS / 60 + 1)) {
     const x = toX(60 * minutes);
     addShape(svg, "line", {x1: x, x2: x, y1: BOTTOM, y2: BOTTOM + 4});
-    addShape(svg, "text", {x, y: BOTTOM + 17, "text-anchor": "middle"}, minutes ? `−${minutes} min` : "now");
+    addShape(svg, "text", {x, y: BOTTOM + 17, "text-anchor": "middle"}, minutes ? `−${minutes} min` : end);
   }
   series.forEach((points, index) => {
     let path = "";

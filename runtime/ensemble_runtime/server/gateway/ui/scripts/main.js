@@ -6,13 +6,16 @@
 //   record_form.js, tensor_form.js         the two kinds of form
 //   prediction.js, exchange.js             sending the form, and showing the exact request and response
 //   outputs.js, pictures.js, explanation.js   drawing results
+//   health.js                              whether the status is healthy
 //   monitoring.js, charts.js, placement.js    drawing the status
 //   dom.js, numbers.js                     helpers
 
 import {byId, showScrollHints} from "./dom.js";
-import {redrawCharts, showAge, showStatus, showUnreachable, showState, POLL_SECONDS} from "./monitoring.js";
+import {redrawCharts, showAge, showOutage, showStatus, POLL_SECONDS} from "./monitoring.js";
 import {connectForm, followEnsemble} from "./prediction.js";
 import {fetchStatus, storeApiKey, Unauthorized} from "./server.js";
+
+let nextPoll = null;
 
 function setLocked(isLocked) {
   byId("door").hidden = !isLocked;
@@ -27,25 +30,37 @@ async function refresh() {
   showStatus(status);
 }
 
+function askForKey(error) {
+  showOutage(error.message);
+  setLocked(true);
+  byId("key").focus();
+}
+
+/** A background tab polls too, because its title shows the state. */
 async function poll() {
   try {
-    if (!document.hidden) await refresh();
+    await refresh();
   } catch (error) {
     if (error instanceof Unauthorized) {
-      showState(error.message, false);
-      setLocked(true);
-      byId("key").focus();
+      askForKey(error);
       return;  // Signing in resumes the polling.
     }
-    showUnreachable(error);
+    showOutage(`server unreachable: ${error.message}`);
   }
-  setTimeout(poll, POLL_SECONDS * 1000);
+  clearTimeout(nextPoll);  // Signing in twice must not start a second loop.
+  nextPoll = setTimeout(poll, POLL_SECONDS * 1000);
 }
 
 byId("door").addEventListener("submit", event => {
   event.preventDefault();
-  storeApiKey(byId("key").value.trim());
+  const typed = byId("key").value;
   byId("key").value = "";
+  try {
+    storeApiKey(typed);
+  } catch (error) {
+    askForKey(error);
+    return;
+  }
   poll();
 });
 addEventListener("resize", () => {

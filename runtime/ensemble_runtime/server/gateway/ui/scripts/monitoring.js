@@ -1,22 +1,32 @@
-// Shows the server's state and traffic. A figure is visible only while the server responds.
+// Shows the server's state and traffic. During an outage only the charts and the errors remain, marked as old.
 
-import {estimateQuantile, showCharts} from "./charts.js";
-import {byId, make, showScrollHints} from "./dom.js";
+import {estimateQuantile, extendHistory, showCharts} from "./charts.js";
+import {byId, make, showScrollHints, updateTable} from "./dom.js";
+import {checkRestarts, checkWaiting, judgeHealth} from "./health.js";
 import {getParameter} from "./model.js";
-import {formatNumber, formatPercent, formatTime, sum} from "./numbers.js";
+import {formatDuration, formatNumber, formatPercent, formatTime, sum} from "./numbers.js";
 import {showCalls, showPlacement} from "./placement.js";
 
 export const POLL_SECONDS = 2;
+const OVERDUE_SECONDS = 2 * POLL_SECONDS;
+const LATENCY_SECONDS = 10;
+const SYMBOLS = {good: "✓", warning: "⚠", bad: "✗"};
 const REMEDIES = {
-  500: "See the server log.",
+  429: "A client has more requests in flight than serving.apiKeys.maxRequests.",
+  500: "See the server log, under the request ID.",
   503: "Retry later. If the error persists, add devices or replicas.",
-  504: "Add devices, or raise serving.timeoutMs.",
+  504: "If the throughput has stopped, a function or a model hangs. Otherwise add devices, or raise serving.timeoutMs.",
 };
 
-/** The latest status, unless the server has been unreachable since. */
+/** The latest status, and when it arrived. It is old during an outage. */
 let latest = null;
 let receivedAt = null;
+let isOld = false;
+let hasRestarted = false;
+let chartedHistory = [];
 
+const measureAge = () => (Date.now() - receivedAt) / 1000;
+const formatClock = milliseconds => new Date(milliseconds).toLocaleTimeString();
 const countFailures = status => sum(Object.values(status.failed));
 // With transforms, the server counts items and not rows.
 const nameRateUnit = status => status.transform_workers.length ? "items/s" : "rows/s";
@@ -24,8 +34,7 @@ const nameRateUnit = status => status.transform_workers.length ? "items/s" : "ro
 /** The change of the counters between two polls. Without an earlier poll, no rate is known. */
 class Interval {
   constructor(before, now, seconds) {
-    const hasRestarted = before !== null && (before.signature !== now.signature || before.requests > now.requests);
-    this.before = hasRestarted ? null : before;
+    this.before = before?.run === now.run ? before : null;
     this.now = now;
     this.seconds = seconds;
   }
@@ -40,43 +49,60 @@ class Interval {
   }
 }
 
-export function showState(text, isGood) {
-  byId("state").textContent = `${isGood ? "✓" : "✗"} ${text}`;
-  byId("state").className = isGood ? "good" : "bad";
+/** The title repeats the state, because it is all that a background tab shows. */
+function showState({level, text}) {
+  const state = `${SYMBOLS[level]} ${text}`;
+  const name = byId("name").textContent;
+  byId("state").textContent = state;
+  byId("state").className = level;
+  document.title = level === "good" ? name : `${state} · ${name}`;
 }
 
 export function showAge() {
-  if (receivedAt === null) return;
-  byId("age").textContent = `The last data arrived ${Math.floor((performance.now() - receivedAt) / 1000)} s ago.`;
+  if (latest === null) return;
+  const age = measureAge();
+  byId("age").textContent = `The last data arrived ${formatDuration(age)} ago.`;
+  byId("outage").textContent = `Old data: the charts end at ${formatClock(receivedAt)}, ${formatDuration(age)} ago.`;
+  const looksHealthy = byId("state").className === "good";
+  if (looksHealthy && age > OVERDUE_SECONDS) showState({level: "warning", text: "the server is slow to respond"});
 }
 
-export function showUnreachable(error) {
-  latest = null;
-  document.title = `unreachable: ${byId("name").textContent}`;
-  showState(`server unreachable: ${error.message}`, false);
-  byId("monitoring").hidden = true;
+function setOld(value) {
+  isOld = value;
+  byId("monitoring").classList.toggle("old", isOld);
+  byId("outage").hidden = !isOld;
   showAge();
+  redrawCharts();
+}
+
+/** Shows why no new data arrives. */
+export function showOutage(text) {
+  showState({level: "bad", text});
+  setOld(true);
 }
 
 export function showStatus(status) {
-  const interval = new Interval(latest, status, (performance.now() - receivedAt) / 1000);
+  const interval = new Interval(isOld ? null : latest, status, measureAge());
+  const isSameEnsemble = latest?.signature === status.signature;
+  hasRestarted = isSameEnsemble && (hasRestarted || latest.run !== status.run);
+  chartedHistory = extendHistory(isSameEnsemble ? chartedHistory : [], measureAge(), status.history);
   latest = status;
-  receivedAt = performance.now();
-  document.title = status.ready ? status.model : `not ready: ${status.model}`;
+  receivedAt = Date.now();  // `performance.now` stands still while a laptop sleeps.
+
   byId("name").textContent = status.model;
-  showState(status.ready ? "ready" : `not ready: ${status.reason}`, status.ready);
-  showAge();
+  showState(judgeHealth(status, hasRestarted));
   byId("monitoring").hidden = false;
+  setOld(false);
   byId("figures").replaceChildren(...listFigures(interval));
-  redrawCharts();
+  showRecentErrors(status.troubles);
   showCalls(interval);
   showPlacement(interval);
-  showRecentErrors(status.troubles);
   showScrollHints();
 }
 
 export function redrawCharts() {
-  if (latest) showCharts(latest, nameRateUnit(latest));
+  if (latest === null) return;
+  showCharts(chartedHistory, latest.latency_bounds, nameRateUnit(latest), isOld ? "end" : "now");
 }
 
 function makeFigure(name, value, detail, className = "") {
@@ -89,7 +115,7 @@ function listFigures(interval) {
   const figures = [describeThroughput(interval)];
   if (now.cascade) figures.push(describeCascade(interval));
   figures.push(makeFigure("Requests/s", interval.formatRate(countRequests), `${formatNumber(countRequests(now))} in total`));
-  figures.push(describeErrors(interval), ...describeLatency(interval));
+  figures.push(describeWaiting(now), describeErrors(interval), ...describeLatency(now), describeRestarts(now));
   if (now.transform_workers.length) figures.push(describeWorkers(interval));
   return figures;
 }
@@ -99,6 +125,20 @@ function describeThroughput(interval) {
   const detail = planned ? `planned capacity ${formatNumber(Number(planned.toPrecision(3)))}` : "";
   const name = nameRateUnit(interval.now).replace(/^./, letter => letter.toUpperCase());
   return makeFigure(name, interval.formatRate(status => status.rows), detail);
+}
+
+function describeWaiting(status) {
+  const {requests, oldest_seconds: seconds} = status.waiting;
+  const detail = requests ? `the oldest for ${formatTime(seconds)}` : "";
+  return makeFigure("Waiting requests", formatNumber(requests), detail, checkWaiting(status)?.level);
+}
+
+function describeRestarts(status) {
+  const {latest_restart: restart} = status;
+  const details = [`uptime ${formatDuration(status.uptime)}`];
+  if (restart) details.unshift(`${formatDuration(restart.age)} ago, ${restart.cause}`);
+  const problem = checkRestarts(status, hasRestarted);
+  return makeFigure("Process restarts", formatNumber(status.restarts), details.join("; "), problem?.level);
 }
 
 function describeErrors(interval) {
@@ -113,17 +153,21 @@ function describeErrors(interval) {
   return makeFigure("Errors/s", interval.formatRate(countFailures), detail, failed ? "bad" : "");
 }
 
-function describeLatency({before, now}) {
-  const bounds = now.latency_bounds;
-  const earlier = new Map(before?.latency);
-  const increases = now.latency.map(([bound, count]) => [bound, count - (earlier.get(bound) ?? 0)]);
-  const recent = increases.filter(([, count]) => count > 0);
-  const isRecent = before !== null && recent.length > 0;
-  const findIndex = bound => bound === null ? bounds.length : bounds.indexOf(bound);
-  const buckets = (isRecent ? recent : now.latency).map(([bound, count]) => [findIndex(bound), count]);
-  const period = isRecent ? `last ${POLL_SECONDS} s` : "since start";
+/** Only a request that ends has a latency, so the fast ones from before a long wait must not stand for the present. */
+function describeLatency(status) {
+  const problem = checkWaiting(status);
+  const maxStartAge = problem ? status.waiting.oldest_seconds : Infinity;
+  const recent = status.history.filter(({age, seconds}) => age < LATENCY_SECONDS && age + seconds <= maxStartAge);
+  const buckets = recent.flatMap(interval => interval.latency).sort(([first], [second]) => first - second);
+  const counts = Map.groupBy(buckets, ([index]) => index);
+  const merged = [...counts].map(([index, pairs]) => [index, sum(pairs.map(([, count]) => count))]);
+
+  const period = `last ${formatDuration(sum(recent.map(interval => interval.seconds)))}`;
+  let detail = merged.length ? period : "no recent successes";
+  if (problem) detail = merged.length ? `${period}, without the waiting requests` : "the requests are still waiting";
   return [50, 99].map(percent => {
-    return makeFigure(`p${percent} latency`, formatTime(estimateQuantile(buckets, bounds, percent / 100)), period);
+    const latency = estimateQuantile(merged, status.latency_bounds, percent / 100);
+    return makeFigure(`p${percent} latency`, formatTime(latency), detail, problem?.level);
   });
 }
 
@@ -157,9 +201,15 @@ function describeWorkers(interval) {
 
 function showRecentErrors(errors) {
   byId("trouble").hidden = !errors.length;
-  byId("trouble").querySelector("ul").replaceChildren(...errors.toReversed().map(error => {
-    const time = new Date(error.at * 1000).toLocaleTimeString();
-    const remedy = make("small", {}, REMEDIES[error.status] ?? REMEDIES[500]);
-    return make("li", {}, `${time} · ${error.status} · ${error.message}`, make("br", {}), remedy);
-  }));
+  const rows = errors.toReversed().map(error => {
+    const requestId = error.request_id ? make("code", {}, error.request_id) : "none sent";
+    return [formatClock(error.at * 1000), String(error.status), make("code", {}, error.route), requestId, error.message];
+  });
+  // Replacing the rows would clear the selection of an ID that the user is about to copy.
+  const content = JSON.stringify(errors);
+  if (byId("failures").dataset.content === content) return;
+  byId("failures").dataset.content = content;
+  updateTable(byId("failures"), ["Time", "Status", "Route", "Request ID", "Message"], rows);
+  const statuses = [...new Set(errors.map(error => error.status))].sort();
+  byId("remedies").replaceChildren(...statuses.map(status => make("p", {}, `${status}: ${REMEDIES[status] ?? REMEDIES[500]}`)));
 }

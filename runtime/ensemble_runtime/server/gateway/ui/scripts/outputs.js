@@ -17,10 +17,17 @@ const SPREAD_NAMES = {StdDev: "standard deviation", LogVariance: "log variance",
 
 const isProbability = value => value >= 0 && value <= 1;
 const isObject = value => value?.constructor === Object;
-const getPredictions = spec => spec.predictions ?? getParameter("predictions");
+const spellValue = value => isObject(value) ? JSON.stringify(value) : String(value);
+
+/** The ensemble's `predictions` describes its members. The user's code may have turned their scores into anything. */
+function getPredictions(spec) {
+  const runsOwnCode = /\b(Python|Functions)\b/.test(getParameter("transforms")) && getParameter("record_results") !== "rule";
+  const isUndeclared = runsOwnCode && spec.kind === undefined;
+  return spec.predictions ?? (isUndeclared ? "Values" : getParameter("predictions"));
+}
 
 export function renderResponse(content, request, text) {
-  const isOwnResult = getParameter("record_results") === "function" && !request.body.includes?.('"return_members"');
+  const isOwnResult = getParameter("record_results") === "function" && !request.comparesMembers;
   const nodes = isOwnResult ? renderOwnResult(parseJsonVerbatim(text).predictions[0]) : renderTensors(content, request);
   const showsPhoto = nodes.some(node => node.matches("canvas.photo"));
   if (request.photo && !showsPhoto) nodes.unshift(drawThumbnail(request.photo));
@@ -189,7 +196,7 @@ function renderClasses(output) {
 function renderScalars(outputs) {
   const values = outputs.map(output => new Map(output.rows));
   const names = new Set(values.flatMap(byName => [...byName.keys()]));
-  const listCells = name => values.map(byName => byName.has(name) ? String(byName.get(name)[0]) : "");
+  const listCells = name => values.map(byName => byName.has(name) ? spellValue(byName.get(name)[0]) : "");
   return makeTable(["", ...outputs.map(output => output.name)], [...names].map(name => [name, ...listCells(name)]));
 }
 
@@ -215,7 +222,7 @@ function renderValues({spec, shape, rows}) {
   const count = rows[0][1].length;
   const shown = range(Math.min(count, spec.kind === "Embedding" ? MAX_CLASSES : MAX_VALUES));
   const head = ["", ...shown.map(position => nameValue(spec, shape, position))];
-  const nodes = [makeTable(head, rows.map(([name, values]) => [name, ...shown.map(position => String(values[position]))]))];
+  const nodes = [makeTable(head, rows.map(([name, values]) => [name, ...shown.map(position => spellValue(values[position]))]))];
   if (count > shown.length) {
     const limit = `The web UI cannot visualize this output of shape ${shape.join(" × ")}, and lists its first ${shown.length} values.`;
     nodes.push(make("p", {}, `${limit} Use \`ensemblectl predict --save\` to get all of them.`));

@@ -16,6 +16,8 @@ const MAX_MEMBER_VALUES = 100000;
 let form = null;
 /** The controller of the latest request. Aborting it also ends the work of the server. */
 let latestRequest = null;
+/** While a file or a paste is loading: a promise of whether the form will have its values. */
+let loading = null;
 
 function clearAnswer() {
   latestRequest?.abort();
@@ -43,6 +45,7 @@ export async function followEnsemble(status) {
   await loadModel(status);
   form = model.recordKeys ? new RecordForm() : new TensorForm();
   byId("loader").hidden = !form.canLoadFiles;
+  byId("loader").querySelector("label").textContent = `Load a ${form.takesImages ? "CSV, JSON or image" : "CSV or JSON"} file:`;
   byId("random").hidden = !form.hasExamples;
   byId("scale").hidden = !form.scalesImages;
   byId("explain").hidden = !getParameter("explanation.columns");
@@ -67,6 +70,8 @@ async function showProgress(id, line) {
 
 /** Sends the result of `buildRequest`, and shows what `render` makes of the response. */
 async function exchange(buildRequest, render) {
+  // An Enter right after a paste means the pasted values.
+  if (loading && !await loading) return;
   clearAnswer();
   latestRequest = new AbortController();
   const {signal} = latestRequest;
@@ -107,7 +112,18 @@ function loadFile(file) {
   if (!file) return;
   clearAnswer();
   showNotes([]);
-  form.loadFile(file).catch(showError);
+  loading = tryLoading(file).finally(() => loading = null);
+}
+
+/** A form changes its values only once it has read the whole record. */
+async function tryLoading(file) {
+  try {
+    await form.loadFile(file);
+    return true;
+  } catch (error) {
+    showAnswer(makeErrorLine(error), make("p", {}, "The form has kept its earlier values."));
+    return false;
+  }
 }
 
 function handlePaste(event) {
@@ -129,7 +145,8 @@ function handleDrag(event) {
   byId("try").classList.toggle("over", event.type === "dragover");
   if (event.type !== "drop" || !event.dataTransfer.files.length) return;
   const isOnField = event.target.matches("[type=file]");
-  const field = isOnField ? event.target : document.querySelector("#try [type=file]:not([hidden])");
+  const defaultField = form.canLoadFiles ? byId("file") : document.querySelector("#inputs [type=file]");
+  const field = isOnField ? event.target : defaultField;
   field.files = event.dataTransfer.files;
   field.dispatchEvent(new Event("input", {bubbles: true}));
   field.dispatchEvent(new Event("change"));
@@ -150,7 +167,7 @@ export function connectForm() {
   byId("random").addEventListener("click", () => {
     clearAnswer();
     showNotes([]);
-    form.fillExample(Math.random());
+    form.fillNextExample();
   });
   // The back/forward cache would keep the request running.
   addEventListener("pagehide", () => latestRequest?.abort());

@@ -3,15 +3,21 @@
 // A field holds a text and a kind, which decides the JSON that is sent. No value passes through a JavaScript number.
 
 import {byId, make, showNotes} from "./dom.js";
-import {checkFileSize, model} from "./model.js";
-import {isMissingValue, normalizeDigits} from "./numbers.js";
+import {checkFileSize, getMediaTypes, model} from "./model.js";
+import {isMissingValue, spellNumber, splitAtSpaces, THOUSANDS} from "./numbers.js";
 import {JSON_HEADERS} from "./server.js";
 import {readFirstRecord} from "./uploads.js";
 
 const KINDS = ["number", "text", "boolean", "JSON", "file", "null", "omitted"];
 const KINDS_WITHOUT_TEXT = ["file", "null", "omitted"];
-const NUMBER = /^([-+]?)(?=[.,]?\d)0*(\d*)(?:[.,](\d*))?(e[-+]?\d+)?$/i;
-const THOUSANDS = /^[-+]?[1-9]\d{0,2},\d{3}$/;
+const RECORD_FILE = /\.(csv|tsv|json|jsonl|ndjson)$/i;
+const SYNTHETIC_NOTE = "These numbers are synthetic, because the server shows no rows of the data. Load a file for realistic ones.";
+/** By `ColumnType`. A number is positive, so that it has a logarithm. */
+const RANDOM_VALUES = {
+  Float: () => (.1 + 9.8 * Math.random()).toFixed(2),
+  Integer: () => String(1 + Math.floor(9 * Math.random())),
+  Boolean: () => String(Math.random() < .5),
+};
 
 class Field {
   /** `key` is an element of `model.recordKeys`, or only has a name. */
@@ -35,6 +41,12 @@ class Field {
     if (this.text.disabled) this.text.value = "";
   }
 
+  setFile(file) {
+    const transfer = new DataTransfer();
+    transfer.items.add(file);
+    this.file.files = transfer.files;
+  }
+
   /** Shows a value that is given as JSON. An empty number or boolean already means null. */
   setJson(json) {
     if (json === "null") {
@@ -53,6 +65,7 @@ class Field {
     if (kind === "null") return "null";
     if (kind === "text") return JSON.stringify(text);
     if (kind === "file") return encodeFile(this.name, this.file.files[0]);
+    if (kind === "JSON") rejectDecimalCommas(this.name, text);
     const json = {number: spellNumber, boolean: spellBoolean, JSON: checkJson}[kind](text);
     if (json !== undefined) return json;
     const expected = {number: "a number such as 1234.5", boolean: "true or false", JSON: "JSON"}[kind];
@@ -65,18 +78,6 @@ function detectKind(json) {
   // A text area would turn a carriage return into a line feed.
   if (json.startsWith('"')) return JSON.parse(json).includes("\r") ? "JSON" : "text";
   return ["true", "false"].includes(json) ? "boolean" : "number";
-}
-
-/** Returns the JSON of a typed number, or undefined if it is none or is ambiguous, as 1,234 is. */
-function spellNumber(typed) {
-  const text = normalizeDigits(typed);
-  if (/^(NaN|-?Infinity)$/.test(text)) return text;
-  if (isMissingValue(text)) return "null";
-  const match = NUMBER.exec(text);
-  if (!match || THOUSANDS.test(text)) return undefined;
-  const [, sign, integer, fraction, exponent = ""] = match;
-  const decimals = fraction === undefined ? "" : `.${fraction || "0"}`;
-  return `${sign.replace("+", "")}${integer || "0"}${decimals}${exponent}`;
 }
 
 function spellBoolean(typed) {
@@ -92,6 +93,13 @@ function checkJson(text) {
     return undefined;
   }
   return text.trim();
+}
+
+/** "[6,1, 2,8]" is valid JSON, but its author has meant two numbers. */
+function rejectDecimalCommas(name, text) {
+  const numbers = splitAtSpaces(text.replace(/^\s*\[|\]\s*$/g, ""));
+  if (numbers === null || numbers.length === 1) return;
+  throw new Error(`column '${name}': got '${text.slice(0, 80)}', expected JSON with decimal points, such as [6.1, 2.8]`);
 }
 
 async function encodeFile(name, file) {
@@ -111,7 +119,9 @@ export class RecordForm {
   constructor() {
     this.canLoadFiles = true;
     this.hasExamples = model.recordKeys.some(key => key.examples.length > 0);
-    this.fillExample(0);
+    this.takesImages = model.recordKeys.some(key => key.kind === "file");
+    this.exampleIndex = 0;
+    this.fillFields(key => key.examples[0]);
   }
 
   setFields(fields) {
@@ -119,20 +129,53 @@ export class RecordForm {
     byId("inputs").replaceChildren(make("div", {className: "columns"}, ...fields.map(field => field.element)));
   }
 
-  /** The same `share`, from 0 to 1, selects the same example for every key. */
-  fillExample(share) {
+  /** `getJson` returns the value of a key that has examples. */
+  fillFields(getJson) {
     this.setFields(model.recordKeys.map(key => {
       const field = new Field(key);
-      if (key.examples.length) field.setJson(key.examples[Math.floor(share * key.examples.length)]);
+      if (key.examples.length) field.setJson(getJson(key));
       return field;
     }));
   }
 
-  /** Shows the first record of a file, with its keys in its order. The ensemble's other keys are not sent. */
+  /** Shows the next row of the examples, with random values in place of synthetic ones. */
+  fillNextExample() {
+    this.exampleIndex++;
+    this.fillFields(({examples, synthetic}) => {
+      const example = examples[this.exampleIndex % examples.length];
+      return synthetic ? example.replace(/[^[\], ]+/g, RANDOM_VALUES[synthetic]) : example;
+    });
+    if (model.recordKeys.some(key => key.synthetic)) showNotes([SYNTHETIC_NOTE]);
+  }
+
+  /** Returns the field whose value a chosen file is, or undefined if it holds records. */
+  findFileField(file) {
+    if (!(file instanceof File)) return undefined;  // It is a pasted text.
+    const fields = this.fields.filter(field => field.kind.value === "file");
+    const declared = fields.filter(field => getMediaTypes(field).includes(file.type));
+    const candidates = declared.length || RECORD_FILE.test(file.name) ? declared : fields;
+    return candidates.find(field => !field.file.files.length) ?? candidates[0];
+  }
+
   async loadFile(file) {
-    this.setFields(model.recordKeys.map(key => new Field(key)));  // After an error, old values must not remain.
+    const field = this.findFileField(file);
+    if (field) {
+      field.setFile(file);
+      showNotes([`Loaded ${file.name} as the file of '${field.name}'.`]);
+    } else if (file.type.startsWith("image/")) {
+      throw new Error(`${file.name}: got an image, expected CSV or JSON, because no key of this ensemble takes a file`);
+    } else {
+      await this.loadRecord(file);
+    }
+  }
+
+  /** Shows the first record of a file, with its keys in its order. The ensemble's other keys are not sent. */
+  async loadRecord(file) {
     const {record, warnings} = await readFirstRecord(file);
     const keys = new Map(model.recordKeys.map(key => [key.name, key]));
+    if (keys.size && !record.some(([name]) => keys.has(name))) {
+      throw new Error(`the record has no key of this ensemble, such as '${model.recordKeys[0].name}'`);
+    }
     const fields = [];
     for (const [name, json] of record) {
       const key = keys.get(name) ?? {name};
@@ -173,7 +216,7 @@ export class RecordForm {
     const body = encodeRecord(await this.readValues(), parameters);
     const image = this.fields.find(field => field.kind.value === "file")?.file.files[0];
     const photo = image && await createImageBitmap(image).catch(() => null);
-    return {path: `${model.v1Path}:predict`, body, headers: JSON_HEADERS, photo};
+    return {path: `${model.v1Path}:predict`, body, headers: JSON_HEADERS, photo, comparesMembers: Boolean(parameters)};
   }
 }
 

@@ -20,20 +20,32 @@ const TYPED_ARRAYS = {
   FP64: Float64Array,
 };
 const LENGTH_PREFIX_BYTES = 4;
+// The server accepts no other keys, and `fetch` throws for a header with most other characters.
+const API_KEY = /^[\x21-\x7e]{1,4096}$/;
+// A chat or a word processor adds these around a key.
+const KEY_DECORATION = /^[\s\p{Cf}\p{Pi}\p{Pf}„‚]+|[\s\p{Cf}\p{Pi}\p{Pf}]+$/gu;
 
 export const JSON_LENGTH_HEADER = "Inference-Header-Content-Length";
 export const JSON_HEADERS = {"Content-Type": "application/json"};
 
 export class Unauthorized extends Error {}
 
-export const storeApiKey = key => sessionStorage.setItem(KEY_ITEM, key);
-export const hasApiKey = () => Boolean(sessionStorage.getItem(KEY_ITEM));
+export function storeApiKey(typed) {
+  const key = typed.replace(KEY_DECORATION, "");
+  if (!API_KEY.test(key)) throw new Error("invalid API key: expected up to 4,096 ASCII characters without spaces");
+  sessionStorage.setItem(KEY_ITEM, key);
+}
+
+/** The storage outlasts a reload, and an upgrade of the server, so an invalid key in it counts as none. */
+const readApiKey = () => sessionStorage.getItem(KEY_ITEM)?.match(API_KEY)?.[0];
+
+export const hasApiKey = () => Boolean(readApiKey());
 export const resolvePath = path => new URL(path, ROOT).href;
 export const canBeBinary = datatype => datatype in TYPED_ARRAYS;
 
 /** Returns the status and the JSON text of the response, and the binary tensors that follow that text. */
 export async function send({path, body, headers}, signal) {
-  const key = sessionStorage.getItem(KEY_ITEM);
+  const key = readApiKey();
   const authorization = key ? {Authorization: `Bearer ${key}`} : {};
   const method = body === undefined ? "GET" : "POST";
   const response = await fetch(resolvePath(path), {method, body, headers: {...headers, ...authorization}, signal});

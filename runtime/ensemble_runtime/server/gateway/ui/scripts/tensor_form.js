@@ -4,7 +4,7 @@ import {byId, make, showNotes} from "./dom.js";
 import {
   checkFileSize, getJsonParameter, getMediaTypes, getOutputSpec, getParameter, isFloat, isText, listDefaultOutputs, model,
 } from "./model.js";
-import {isMissingValue, normalizeDigits, parseJson, product, range} from "./numbers.js";
+import {isMissingValue, normalizeDigits, parseJson, product, range, spellNumber, splitAtSpaces} from "./numbers.js";
 import {canBeBinary, JSON_HEADERS, JSON_LENGTH_HEADER} from "./server.js";
 import {readFirstRow} from "./uploads.js";
 
@@ -55,34 +55,54 @@ function drawValue(input) {
   return isFloat(input) ? Number(Math.random().toFixed(3)) : Math.floor(Math.random() * 100);
 }
 
-function drawRow(input, share) {
+function drawRow(input, row) {
   const size = product(getSizes(input));
   const examples = getJsonParameter(`examples.${input.name}`, isText(input) ? ["some text"] : []);
   const usesExamples = examples.length > 0 && (isText(input) || getColumns(input).length > 0);
   if (!usesExamples) return range(size).map(() => drawValue(input));
-  const first = size * Math.floor(share * Math.ceil(examples.length / size));
+  const first = size * (row % Math.ceil(examples.length / size));
   return range(size).map(position => examples[(first + position) % examples.length]);
 }
 
-function splitValues(text) {
-  return normalizeDigits(text.replace(/[[\]]/g, "")).split(/\s*[,;]\s*| *\t *|\s+/);
+/** Returns whether so many values fill an input. */
+function canHold(input, count) {
+  const sizes = input.shape.slice(1);
+  const fixedSize = product(sizes.filter(size => size > 0));
+  return sizes.includes(-1) ? count % fixedSize === 0 : count === fixedSize;
+}
+
+/** Splits a text into its values. A comma separates them, unless it is the decimal comma of a spreadsheet's cell. */
+function splitValues(input, text) {
+  const list = text.replace(/[[\]]/g, "");
+  const hasBrackets = list !== text;
+  const hasCells = !hasBrackets && /[;\t]/.test(text);
+  if (hasCells) return text.replace(/^\n+|[;\n ]+$/g, "").split(/;\n?|[\t\n]/).map(normalizeDigits);
+
+  const values = normalizeDigits(list).split(/\s*[,;]\s*|\s+/);
+  // In JSON, only the mix of commas with and without a space is suspicious.
+  const isPlainJson = hasBrackets && (/\[\s*\[/.test(text) || !/\d,?\s+[-+\d]/.test(text));
+  const decimals = isFloat(input) && !isPlainJson ? splitAtSpaces(list) : null;
+  if (decimals === null || !canHold(input, decimals.length)) return values;
+  if (!canHold(input, values.length)) return decimals;
+  const doubtful = decimals.find(word => word.includes(","));
+  throw new Error(`${input.name}: '${doubtful}' may be one number or two; use a decimal point, or a space after the comma`);
 }
 
 /** Returns undefined for anything but a finite number, a boolean or a missing value. */
 function parseValue(token) {
   if (isMissingValue(token)) return null;
   if (/^(true|false)$/i.test(token)) return token.toLowerCase() === "true";
-  const isNumber = /^[-+]?(\d+\.?\d*|\.\d+)(e[-+]?\d+)?$/i.test(token) && isFinite(token);
-  if (!isNumber) return undefined;
-  const wouldRound = /^-?[1-9]\d*$/.test(token) && !Number.isSafeInteger(Number(token));
-  return wouldRound ? JSON.rawJSON(token) : Number(token);
+  const json = spellNumber(token);
+  if (!Number.isFinite(Number(json))) return undefined;
+  const wouldRound = /^-?\d+$/.test(json) && !Number.isSafeInteger(Number(json));
+  return wouldRound ? JSON.rawJSON(json) : Number(json);
 }
 
 function holdsTable(input, index) {
   if (isText(input) || takesFile(input)) return false;
   const text = getField(index).value;
   if (!text.trim().includes("\n")) return false;
-  const tokens = splitValues(text);
+  const tokens = splitValues(input, text);
   const hasHeader = tokens.some(token => parseValue(token) === undefined);
   const hasOtherSize = !input.shape.includes(-1, 1) && tokens.length !== product(getSizes(input));
   return hasHeader || hasOtherSize;
@@ -91,7 +111,7 @@ function holdsTable(input, index) {
 function readValues(input, text) {
   if (isText(input)) return isScalar(input) ? [text] : text.replace(/\n$/, "").split("\n");
   if (!text.trim()) throw new Error(`${input.name}: enter its values`);
-  return splitValues(text).map((token, position) => {
+  return splitValues(input, text).map((token, position) => {
     const value = parseValue(token);
     if (value !== undefined) return value;
     throw new Error(`${input.name}: value ${position + 1} is '${token}', expected a finite number`);
@@ -121,8 +141,9 @@ function findFirstRow(content) {
 
 function loadJson(text) {
   const row = findFirstRow(parseJson(text));
+  const absent = model.inputs.find(input => !(input.name in row));
+  if (absent) throw new Error(`the file has no value for the input '${absent.name}'`);
   model.inputs.forEach((input, index) => {
-    if (!(input.name in row)) throw new Error(`the file has no value for the input '${input.name}'`);
     const value = row[input.name];
     const hasBatchAxis = measureDepth(value) >= input.shape.length;
     setValues(index, [hasBatchAxis ? value[0] : value].flat(Infinity));
@@ -202,22 +223,24 @@ export class TensorForm {
   constructor() {
     this.canLoadFiles = !model.inputs.some(takesFile);
     this.hasExamples = !model.inputs.every(takesFile);
-    this.scalesImages = this.canLoadFiles && model.inputs[0].shape.length === 4 && isFloat(model.inputs[0]);
+    this.takesImages = this.canLoadFiles && model.inputs[0].shape.length === 4;
+    this.scalesImages = this.takesImages && isFloat(model.inputs[0]);
     this.imageShape = null;
     const makeField = (input, index) => takesFile(input) ? makeFileField(input, index) : makeValuesField(input, index);
     byId("inputs").replaceChildren(...model.inputs.map(makeField));
-    this.fillExample(0);
+    this.exampleIndex = -1;
+    this.fillNextExample();
   }
 
-  /** The same `share`, from 0 to 1, selects the same example for every input. */
-  fillExample(share) {
+  /** Shows the next row of the examples, or random values for an input without any. */
+  fillNextExample() {
+    this.exampleIndex++;
     model.inputs.forEach((input, index) => {
-      if (!takesFile(input)) setValues(index, drawRow(input, share));
+      if (!takesFile(input)) setValues(index, drawRow(input, this.exampleIndex));
     });
   }
 
   async loadFile(file) {
-    model.inputs.forEach((_, index) => setValues(index, []));  // After an error, old values must not remain.
     const takesOneText = model.inputs.length === 1 && isText(model.inputs[0]);
     if (file.type.startsWith("image/")) this.imageShape = await loadImage(file);
     else if (/\.json$/i.test(file.name)) loadJson(await file.text());
