@@ -11,6 +11,8 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from ensemble_runtime.checks.comparators import MAX_TARGETS, Scale, flatten_rows, measure_scale
+from ensemble_runtime.checks.distributions import is_distribution
+from ensemble_runtime.checks.tolerances import ROUNDED_DISTRIBUTION
 from ensemble_runtime.util.boxes import Array
 
 _MAX_CHANCE = 1e-4
@@ -71,7 +73,7 @@ def _join_rows(batches: Sequence[Array], max_columns: int) -> Array | None:
 
 
 def _has_log_probabilities(table: Array) -> bool:
-    return bool(table.max() <= 0 and np.allclose(np.exp(table).sum(axis=1), 1, atol=0.01))
+    return bool(table.max() <= 0 and is_distribution(np.exp(table), tolerance=ROUNDED_DISTRIBUTION))
 
 
 def _group_columns(table: Array, max_ratio: float) -> list[Array]:

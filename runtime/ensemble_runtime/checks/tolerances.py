@@ -72,6 +72,10 @@ RECOMBINED = Tolerance(1e-2, absolute=1e-3)  # the rule on the members' served o
 TRANSFORM_CONFORMANCE = Tolerance(1e-3, absolute=1e-5)  # parts may be summed in any order
 RULE_CONFORMANCE = Tolerance(1e-5, absolute=1e-6)
 
+# The sum of probabilities with 1; see `distributions`.
+DISTRIBUTION = 1e-3  # scores that sum to 1 by chance must not be taken for probabilities
+ROUNDED_DISTRIBUTION = 2e-2  # for 16 bits or fewer, for results that the user has rounded, and for declared ones
+
 # A row with its neighbours and without them; see `batching`.
 BATCHING_VALUE = 1e-5  # of the value
 BATCHING_COLUMN = 1e-4  # of the variation of its column, because a sum whose terms cancel rounds like the others

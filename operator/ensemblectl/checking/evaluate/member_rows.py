@@ -13,6 +13,7 @@ import numpy as np
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import Manifest, update_spec
+from ensemble_runtime.checks.distributions import is_distribution
 from ensemble_runtime.commands.messages.split import SplitRequest
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.config.combining.rules import rule_traits
@@ -140,7 +141,7 @@ def _convert_output(values: Array, result: TensorSpec, served: Array) -> Array |
     has_both_classes = values[0].size > served[0].size
     if result.has_sigmoid and not has_both_classes:
         return values if are_probabilities else None
-    if not (are_probabilities and np.allclose(values.sum(axis=-1), 1, atol=1e-3)):
+    if not is_distribution(values):
         values = softmax(values)
     return values[:, 1] if has_both_classes else values
 

@@ -1,5 +1,8 @@
 """Uploads files to an OCI registry.
 
+The runtime's `oci` downloads them, and shares the token flow with this module. It cannot share the transport: a
+download resumes and follows redirects to hosts that get no login, while an upload streams a repeatable body.
+
 Each bundle is an artifact of its own, so a member keeps its URI while others change.
 """
 

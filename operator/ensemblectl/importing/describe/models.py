@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.checks.distributions import get_sum_tolerance, list_distribution_axes
 from ensemble_runtime.config import ModelSource
 from ensemble_runtime.config.base import Datatype, ModelFormat
 from ensemble_runtime.config.formats import format_info
@@ -468,8 +469,8 @@ def _describe_output(name: str | None, values: Array, shape: tuple[int, ...]) ->
     lowest, highest = float(finite.min()), float(finite.max())
     found: dict[str, Any] = {"integral": bool((finite == np.trunc(finite.astype(np.float64))).all())}
     if values.dtype.kind == "f" and finite.size == values.size:
-        tolerance, wide = 1e-2 if values.dtype.itemsize == 2 else 1e-3, values.astype(np.float64)
-        if lowest >= -tolerance and (axis := _find_distribution_axis(wide, tolerance)) is not None:
+        tolerance, wide = get_sum_tolerance(values), values.astype(np.float64)
+        if (axis := _find_distribution_axis(wide, tolerance)) is not None:
             found |= {"distributions": True, "axis": axis}
         elif highest <= tolerance and (axis := _find_distribution_axis(np.exp(wide), tolerance)) is not None:
             found |= {"log_distributions": True, "axis": axis}
@@ -482,10 +483,9 @@ def _describe_output(name: str | None, values: Array, shape: tuple[int, ...]) ->
 
 def _find_distribution_axis(values: Array, tolerance: float) -> int | None:
     """Return the row axis along which the values sum to 1; -1 is the last."""
-    axes = [axis for axis in range(values.ndim - 1, 0, -1) if values.shape[axis] > 1]
-    errors = {axis: float(np.abs(values.sum(axis=axis) - 1).max()) for axis in axes}
-    best = min(errors, key=errors.__getitem__, default=None)
-    if best is None or errors[best] > tolerance:
+    axes = reversed(list_distribution_axes(values, tolerance))
+    best = min(axes, key=lambda axis: np.abs(values.sum(axis=axis) - 1).max(), default=None)
+    if best is None:
         return None
     return -1 if best == values.ndim - 1 else best - 1
 

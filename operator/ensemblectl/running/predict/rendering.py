@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from rich.console import Group, RenderableType
 
+from ensemble_runtime.checks.distributions import is_distribution
 from ensemble_runtime.config import OutputKind, TensorSpec
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.clients.gateway.explanations import Explanations
@@ -64,7 +65,7 @@ def _format_explanation(explanations: Explanations, row: int) -> str:
 def _format_heading(name: str, values: NDArray[Any]) -> str:
     """Point out an output that has the members' name for their logits, although the ensemble returns probabilities."""
     may_be_logits = "logit" in name.lower() and values.dtype.kind == "f" and values.ndim == 2
-    if may_be_logits and _is_distribution(values):
+    if may_be_logits and is_distribution(values):
         return f"{name} (probabilities)"
     return name
 
@@ -99,11 +100,7 @@ def _has_many_scores(row: NDArray[Any], classes: Sequence[str]) -> bool:
     """Return whether an output without a kind holds class scores, and too many to print them all."""
     if row.ndim != 1 or len(row) <= _MAX_VALUES or row.dtype.kind not in "fiu" or np.isnan(row).any():
         return False
-    return len(row) == len(classes) or (row.dtype.kind == "f" and _is_distribution(row))
-
-
-def _is_distribution(values: NDArray[Any]) -> bool:
-    return bool((values >= 0).all() and np.allclose(values.sum(axis=-1), 1, atol=1e-3))
+    return len(row) == len(classes) or (row.dtype.kind == "f" and is_distribution(row))
 
 
 def _format_classes(row: NDArray[Any], spec: TensorSpec, classes: Sequence[str]) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.checks.distributions import is_distribution
 from ensemble_runtime.config import Datatype, OutputKind, TensorSpec
 from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.config.transforms.base import ItemSpec
@@ -28,7 +29,6 @@ from ensemblectl.saving.running.plain import Flat
 from ensemblectl.saving.tensors.arguments import declare_serialized, name_leaves, round_up
 from ensemblectl.saving.tensors.row_sizes import Shape
 
-_SUM_TOLERANCE = 1e-3
 _MIN_LENGTH = 1024
 
 _MAX_OUTPUTS = 64
@@ -171,7 +171,7 @@ def are_distributions(rows: Array) -> bool:
     """Return whether each row of a matrix holds probabilities of two or more classes that sum to 1."""
     if rows.dtype.kind != "f" or rows.ndim != 2 or rows.shape[1] < 2:
         return False
-    return bool((rows >= 0).all() and (abs(rows.sum(axis=1) - 1) < _SUM_TOLERANCE).all())
+    return is_distribution(rows)
 
 
 def declare_results(results: Sequence[Result], varied: Sequence[Result]) -> list[ItemSpec]:

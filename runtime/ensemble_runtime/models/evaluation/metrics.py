@@ -11,13 +11,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.checks.distributions import is_distribution
+from ensemble_runtime.checks.tolerances import ROUNDED_DISTRIBUTION
+
 Array = NDArray[Any]
 
 STANDARD_ERRORS = 2.0
 _JACKKNIFE_GROUPS = 20
 _BINS = 10
-_ROUNDING = 0.02
-"""The tolerance for the sum of a distribution."""
 _MIN_PROBABILITY = float(np.finfo(np.float32).eps)
 _MIN_VARIANCE = 1e-12
 
@@ -327,16 +328,16 @@ class ReliabilityDiagram:
     """For each confidence bin: the mean confidence, the accuracy, and the share of all predictions."""
 
 
-def is_distribution(predictions: Array) -> bool:
+def are_probabilities(predictions: Array) -> bool:
     """Return whether predictions are probabilities that add up to 1, or one probability."""
-    if predictions.min() < -_ROUNDING or predictions.max() > 1 + _ROUNDING:
-        return False
-    return predictions.shape[-1] == 1 or bool(np.abs(predictions.sum(axis=-1) - 1).max() <= _ROUNDING)
+    if predictions.shape[-1] == 1:
+        predictions = np.concatenate([1 - predictions, predictions], axis=-1)
+    return is_distribution(predictions, tolerance=ROUNDED_DISTRIBUTION)
 
 
 def calibration(predictions: Array, truth: Array) -> ReliabilityDiagram | None:
     """Return the calibration of the top class, or None if the predictions are not distributions."""
-    if not is_distribution(predictions):
+    if not are_probabilities(predictions):
         return None
     if predictions.shape[-1] == 1:
         predictions = np.concatenate([1 - predictions, predictions], axis=-1)

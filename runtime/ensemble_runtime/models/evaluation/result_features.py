@@ -16,6 +16,8 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.checks.distributions import is_distribution
+from ensemble_runtime.checks.tolerances import ROUNDED_DISTRIBUTION
 from ensemble_runtime.config.rollouts.differences import Measure
 from ensemble_runtime.models.evaluation.metrics import Array
 
@@ -149,8 +151,8 @@ def _describe_numbers(key: str, values: Array, *, are_scores: bool = False) -> I
     if not np.isfinite(values).any():
         return
     is_float = values.dtype.kind == "f"
-    is_distribution = is_float and values.min() >= 0 and math.isclose(values.sum(), 1, abs_tol=0.01)
-    if len(values) > 1 and (are_scores or is_distribution):
+    are_probabilities = is_float and is_distribution(values, tolerance=ROUNDED_DISTRIBUTION)
+    if len(values) > 1 and (are_scores or are_probabilities):
         # Sampling would miss the few classes that have all the mass.
         folded = np.bincount(np.arange(len(values)) % MAX_ELEMENTS, _limit_magnitude(values))
         yield key, ResultFeature(Measure.FLOATS, folded, label=int(values.argmax()))

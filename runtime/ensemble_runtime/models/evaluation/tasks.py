@@ -142,7 +142,7 @@ def _make_classification_task(
     surrogate = metrics.brier_score(truth)
     if predictions.shape[-1] <= 2:
         scores.append(metrics.auc(truth))
-    if metrics.is_distribution(predictions):
+    if metrics.are_probabilities(predictions):
         scores.append(metrics.log_loss(truth))
         surrogate = surrogate if votes else scores[-1]
     break_down = partial(breakdown.break_down_scores, truth, decide)

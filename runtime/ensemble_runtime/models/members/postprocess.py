@@ -10,6 +10,8 @@ from itertools import zip_longest
 
 import numpy as np
 
+from ensemble_runtime.checks.distributions import list_distribution_axes
+from ensemble_runtime.checks.tolerances import ROUNDED_DISTRIBUTION
 from ensemble_runtime.config import Combination, Member, OutputKind, Predictions, Rule, TensorSpec
 from ensemble_runtime.config.combining.rules import rule_traits
 from ensemble_runtime.config.outputs import source_index
@@ -26,8 +28,6 @@ _Step = Callable[[Array], Array]
 
 _PROBE_LENGTH = 16
 _PROBE_ROWS = 2
-_SUM_TOLERANCE = 0.02
-"""Tolerance for probabilities summing to 1; FP16 and quantized models are imprecise."""
 
 _MASK_HINT = "set the output's `kind: Segmentation` and its class `axis`"
 
@@ -241,14 +241,14 @@ def _check_probabilities(spec: TensorSpec, member: Member, sample: Array, *, are
         sample = sample.reshape(len(sample), -1)
     elif sample.ndim != len(spec.shape) + 1:
         return  # the warm-up reports the shape
-    axis, axes = spec.axis_index + 1, _distribution_axes(sample)
+    axis, axes = spec.axis_index + 1, list_distribution_axes(sample, ROUNDED_DISTRIBUTION)
     is_distribution = spec.kind is not OutputKind.MULTI_LABEL and sample.shape[axis] > 1
     if are_logits:
         if is_distribution and axis in axes:
             _warn_of_second_softmax(spec, member)
         return
     remedy = "if these are logits, set `predictions: Logits` on the output or on the member"
-    if sample.min() < -_SUM_TOLERANCE or sample.max() > 1 + _SUM_TOLERANCE:
+    if sample.min() < -ROUNDED_DISTRIBUTION or sample.max() > 1 + ROUNDED_DISTRIBUTION:
         found = f"values from {sample.min():.3g} to {sample.max():.3g}"
         raise ModelInvalidError(f"output '{spec.name}': got {found}, expected probabilities; {remedy}")
     if is_distribution and axis not in axes and not np.isnan(sample).any():
@@ -260,7 +260,7 @@ def _warn_if_mislabeled(spec: TensorSpec, member: Member, sample: Array, *, are_
     """Warn if an output without a `kind` does not look like its declared form."""
     if not sample.size:
         return
-    is_distribution, is_mask = bool(_distribution_axes(sample)), sample.ndim > 3
+    is_distribution, is_mask = bool(list_distribution_axes(sample, ROUNDED_DISTRIBUTION)), sample.ndim > 3
     if not are_logits and not is_distribution:
         sums = sample.sum(axis=-1, dtype=np.float64)
         logger.warning(
@@ -287,14 +287,6 @@ def _warn_of_second_softmax(spec: TensorSpec, member: Member) -> None:
     )
 
 
-def _distribution_axes(values: Array) -> list[int]:
-    """Return the axes of a batch along which its values are probabilities that sum to 1."""
-    if values.min() < -_SUM_TOLERANCE:
-        return []
-    axes = [axis for axis in range(1, values.ndim) if values.shape[axis] > 1]
-    return [axis for axis in axes if (abs(values.sum(axis=axis, dtype=np.float64) - 1) < _SUM_TOLERANCE).all()]
-
-
 def check_class_axis(
     member: str, model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec], combination: Combination
 ) -> None:
@@ -308,7 +300,7 @@ def check_class_axis(
     if not doubtful or (samples := _probe(model, inputs)) is None:
         return
     for o in doubtful:
-        if (axes := _distribution_axes(samples[o])) and len(outputs[o].shape) not in axes:
+        if (axes := list_distribution_axes(samples[o], ROUNDED_DISTRIBUTION)) and len(outputs[o].shape) not in axes:
             raise ModelInvalidError(
                 f"member '{member}': output '{outputs[o].name}' has its classes on axis {axes[0] - 1}, but rule "
                 f"{rules[o].rule} uses the last axis; set the output's `kind: Segmentation` and `axis: {axes[0] - 1}`"

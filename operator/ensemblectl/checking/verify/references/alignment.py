@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from ensemble_runtime.checks.differences import BoxPair, ValuePair, add_negative_class
+from ensemble_runtime.checks.distributions import is_distribution
 from ensemble_runtime.config import Combination, Member, OutputKind, Predictions, TensorSpec
 from ensemble_runtime.config.outputs import joins_quantiles
 from ensemble_runtime.util.boxes import CLASS
@@ -130,8 +131,7 @@ class Alignment:
     def _are_logits(self, spec: TensorSpec, scores: Array, axis: int) -> bool:
         if self.returns_logits is not None:
             return self.returns_logits
-        is_distribution = scores.shape[axis] > 1 and (scores >= 0).all() and np.allclose(scores.sum(axis), 1, atol=1e-4)
-        if is_distribution:  # whatever the manifest says
+        if scores.shape[axis] > 1 and is_distribution(scores, axis):  # whatever the manifest says
             return False
         return (self.member.predictions or spec.predictions or self.combination.predictions) is Predictions.LOGITS
 
