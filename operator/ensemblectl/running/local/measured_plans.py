@@ -21,36 +21,11 @@ from ensemble_operator.planner import Plan, with_folds, with_pairs
 from ensemble_operator.profiles.profile import Profile
 from ensemble_runtime.config import BatchSize, Schema
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.migrations.plans import get_always_hashed_fields
 from ensemble_runtime.util.formatting import format_number
 from ensemblectl.running.local.planning import PlanningInput
 from ensemblectl.running.local.profile_store import get_default_root, replace_file
 from ensemblectl.util.messages import note
-
-_FIRST_RELEASE_FIELDS = {
-    "Combination": {"rule", "predictions", "trim", "model"},
-    "Device": {"name", "node", "kind", "type", "memory_bytes", "cores", "uuid", "source", "driver"},
-    "MemberSpec": {"name", "model", "weight", "precision", "shadow", "partition", "batch_sizes", "device_kinds"},
-    "ModelSource": {"uri", "format", "sha256", "allow_pickle", "secret_name"},
-    "Objective": {"goal", "rate", "p99_ms", "request_rows", "node_cost", "move_cost"},
-    "Partition": {"objective", "latency_ms"},
-    "Point": {"batch_size", "seconds", "memory_bytes", "second_bytes"},
-    "Profile": {"digest", "device_type", "precision", "points", "partition"},
-    "Quorum": {"min_members", "deadline_ms"},
-    "Serving": {
-        "timeout_ms",
-        "batch_delay_ms",
-        "queue_requests",
-        "queue_rows",
-        "max_body_mib",
-        "member_timeout_ms",
-        "startup_timeout_ms",
-        "drain_ms",
-        "quorum",
-        "hosting",
-    },
-    "TensorSpec": {"name", "datatype", "shape", "max_length"},
-}
-"""Fields of the first release by class name; they are hashed even at their defaults. Never change this."""
 
 _SPEC_FIELDS = ("members", "inputs", "outputs", "combination", "objective", "serving")
 FORMAT_VERSION = 1
@@ -85,7 +60,7 @@ def _hashed_fields(value: Any) -> list[str]:
         defaults = {name: field.get_default(call_default_factory=True, validated_data={}) for name, field in declared}
     else:
         defaults = {x.name: x.default if x.default_factory is MISSING else x.default_factory() for x in fields(value)}
-    first = _FIRST_RELEASE_FIELDS.get(type(value).__name__, set())
+    first = get_always_hashed_fields(type(value).__name__)
     return [name for name, default in defaults.items() if name in first or getattr(value, name) != default]
 
 

@@ -384,7 +384,7 @@ def _estimate_remaining_time(analysis: Analysis, sums: AnalysisSums, elapsed_sec
         estimate = f"up to {missing_rows:,} more rows and"
     elif analysis.has_limits and not sums.rows.total:
         missing_rows += max(0, SCALE_ROWS - sums.mirrored_rows)
-    # A runtime before 0.9.0 reports no rate.
+    # The present rate is missing if the pods that have mirrored the rows are gone.
     rate = sums.rows_per_second or sums.mirrored_rows / max(1.0, elapsed_seconds)
     seconds = missing_rows / rate
     message = f"; {estimate} {_format_duration(seconds)} left at the present traffic"

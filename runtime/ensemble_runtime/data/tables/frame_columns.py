@@ -69,10 +69,7 @@ class FrameColumn(BaseModel):
 
 
 class Column(FrameColumn):
-    """A column of a record or of a function's result, whose tensors are in a mapping.
-
-    `save` stores it as JSON, and the runtime of 0.6.0 rejects any further field there that is not omitted.
-    """
+    """A column of a record or of a function's result, whose tensors are in a mapping. `save` stores it as JSON."""
 
     type: ColumnType
     tensor: str

@@ -25,6 +25,7 @@ from ensemble_runtime.data.tables.parsing import MISSING_VALUES, NULL_WORDS
 from ensemble_runtime.data.tables.unknown_categories import report_unknown_categories, report_unknown_columns
 from ensemble_runtime.data.tables.xgboost_categories import list_stored_names
 from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.migrations.tabular import may_hold_encoder_strings
 from ensemble_runtime.models.backends.base import Array
 from ensemble_runtime.models.backends.trees.spellings import FindKnown, HashedSpellings, list_spellings
 
@@ -185,8 +186,8 @@ class FeatureReader:
     """Converts the elements of one column into the values of one feature."""
 
     def __init__(self, member: Member, feature: Feature, column: InputColumn) -> None:
-        # Earlier releases put a column into a BYTES input if any encoder had strings for it, and wrote no types.
-        if column.type is None and column.is_text and feature.hint and feature.hint.use is FeatureUse.ENCODED:
+        is_untyped_text = may_hold_encoder_strings(has_type=column.type is not None, is_text=column.is_text)
+        if is_untyped_text and feature.hint and feature.hint.use is FeatureUse.ENCODED:
             feature = replace(feature.hint, name=feature.name)
         self.feature = feature
         self.column = column

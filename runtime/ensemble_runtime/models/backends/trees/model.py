@@ -11,6 +11,7 @@ import numpy as np
 
 from ensemble_runtime.config import Member, TensorSpec
 from ensemble_runtime.config.model_description import FeatureUse, LastOperator
+from ensemble_runtime.migrations.tabular import has_random_rows
 from ensemble_runtime.models.backends.base import Array, cast_output, match_tensors
 from ensemble_runtime.models.backends.trees.category_lists import CategoryLists
 from ensemble_runtime.models.backends.trees.features import Feature, FeatureTable
@@ -230,7 +231,7 @@ class Estimator:
     alternative: Estimator | None = None
     """The same model with another output, which a manifest selects by that output's name."""
     ignore_unknown_numbers: Callable[[], None] | None = None
-    """Makes the encoders accept unknown numbers, for manifests of earlier releases; see `TabularModel`."""
+    """Makes the encoders accept unknown numbers; see `migrations.tabular.has_random_rows`."""
     category_lists: CategoryLists | None = None
     """LightGBM's categories. `features` has them only as far as the file shows their columns."""
 
@@ -238,6 +239,10 @@ class Estimator:
     def output(self) -> str:
         names = {LastOperator.CLASSIFIER: "probabilities", LastOperator.SIGMOID: "probabilities"}
         return self.output_name or (self.operator and names.get(self.operator)) or "prediction"
+
+
+def _has_random_rows(spec: TensorSpec) -> bool:
+    return has_random_rows(has_types=spec.column_types is not None, has_examples=bool(spec.examples), is_text=spec.text)
 
 
 class TabularModel:
@@ -268,9 +273,7 @@ class TabularModel:
         self._output = outputs[0]
         self.frame_predictor = estimator.predict_frame
         self._map_frames: MapFrames = self.table.map_frames
-        # Manifests of earlier releases have neither types nor numeric examples, so their synthetic rows are random.
-        has_random_rows = any(not x.text and x.column_types is None and not x.examples for x in inputs)
-        if has_random_rows and estimator.ignore_unknown_numbers is not None:
+        if any(map(_has_random_rows, inputs)) and estimator.ignore_unknown_numbers is not None:
             estimator.ignore_unknown_numbers()
         if not estimator.takes_frame:
             self.table.require_numbers()

@@ -19,6 +19,7 @@ from ensemble_runtime.config.model_description import FeatureUse, LastOperator
 from ensemble_runtime.config.pins import format_release, parse_release
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.migrations.names import load_with_joblib
+from ensemble_runtime.migrations.tabular import OUTLIER_LABELS_OUTPUT
 from ensemble_runtime.models.backends.base import Array
 from ensemble_runtime.models.backends.trees import catboost, lightgbm, xgboost
 from ensemble_runtime.models.backends.trees.backend import TabularBackend, classify_objective
@@ -216,8 +217,7 @@ def _wrap_estimator(model: Any, threads: int) -> Estimator:
     booster = _try_wrap_booster(last, threads)
     estimator = replace(estimator, quantiles=_read_quantiles(last) if booster is None else booster.quantiles)
     if _is_outlier_detector(last) and method != "predict":
-        # Earlier releases served the labels under this name.
-        labels = replace(_describe_method(estimator, call, threads, "predict"), output_name="prediction")
+        labels = replace(_describe_method(estimator, call, threads, "predict"), output_name=OUTLIER_LABELS_OUTPUT)
         return replace(estimator, alternative=labels)
     estimator = _expose_trees(estimator, model, booster, method, convert)
     if estimator.read_forest is not None:
