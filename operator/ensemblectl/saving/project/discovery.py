@@ -37,7 +37,7 @@ from ensemblectl.saving.packing.user_code import is_user_module, is_user_source
 from ensemblectl.saving.project.naming import name_models
 
 _TORCH_FUNCTIONS = ("_wrapped_call_impl", "forward")
-_TABULAR_METHODS = ("predict", "predict_proba", "decision_function")
+_TABULAR_METHODS = ("predict", "predict_proba", "decision_function", "inplace_predict")
 _FUNCTIONS = frozenset((*ROUTED_METHODS, *_TORCH_FUNCTIONS))
 _TABULAR_LIBRARIES = frozenset(("catboost", "lightgbm", "sklearn", "xgboost"))
 _WRAPPER_PACKAGES = ("torch.", "sentence_transformers.")

@@ -227,7 +227,7 @@ class PlannedCall(_Stored):
     model: str
     """The model's name in `members`."""
     method: str
-    options: dict[str, Scalar] = {}
+    options: dict[str, Scalar | tuple[int, ...]] = {}
     """The keyword arguments that the member has built in."""
     parameters: tuple[str, ...] = ()
     """The names of the method's positional parameters, if they are known."""

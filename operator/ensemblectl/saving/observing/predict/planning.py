@@ -16,6 +16,7 @@ from ensemble_runtime.config.base import MAX_MEMBERS
 from ensemble_runtime.programs.functions.layout import PlannedCall
 from ensemble_runtime.programs.functions.predict.arguments import bind_arguments
 from ensemble_runtime.programs.functions.predict.methods import CALL
+from ensemble_runtime.programs.functions.predict.native_inputs import is_xgboost_booster
 from ensemble_runtime.programs.functions.predict.whole import stand_for_workers
 from ensemble_runtime.programs.functions.structures import find_form, flatten_arguments
 from ensemblectl.saving.errors import SaveError
@@ -35,7 +36,7 @@ _NO_CALLS = "no calls"
 _FORWARD_METHODS = (CALL, "forward")
 # fmt: off
 _COMMON_OPTIONS = {
-    "batch_size", "n_jobs", "ntree_end", "num_iteration", "num_threads", "thread_count", "training",
+    "batch_size", "iteration_range", "n_jobs", "ntree_end", "num_iteration", "num_threads", "thread_count", "training",
     "validate_features", "verbose",
 }
 """Each changes all outputs or none, so a few calls show whether the model's own format reproduces it."""
@@ -147,8 +148,13 @@ def _read_options(model: LiveModel, call: TracedCall) -> tuple[tuple[str | int, 
     _, keywords = call.arguments.structure.children
     if model.kind not in (Kind.TABULAR, Kind.KERAS):
         return ()
-    pairs = zip(keywords.keys, keywords.children, strict=True)
-    return tuple((name, child.value) for name, child in pairs if child.kind == "constant")
+    options: list[tuple[str | int, Any]] = []
+    for name, child in zip(keywords.keys, keywords.children, strict=True):
+        if child.kind == "constant":
+            options.append((name, child.value))
+        elif child.kind == "tuple" and all(type(item.value) is int for item in child.children):
+            options.append((name, tuple(item.value for item in child.children)))
+    return tuple(options)
 
 
 def _list_parameters(model: LiveModel, method: str) -> tuple[str, ...]:
@@ -178,13 +184,26 @@ def _choose_model(model: LiveModel, call: PlannedCall, exchanges: Sequence[Excha
     """Return the model itself, which has engines, if its usual call is this one. Otherwise return its method."""
     if model.kind is Kind.KERAS and call.method == "predict":
         model = replace(model, method=call.method)
-    if _is_usual_call(model, call, exchanges[0][0]) and _reproduces(model, exchanges):
-        return model
+    if _is_usual_call(model, call, exchanges[0][0]):
+        served = _select_rounds(model, call)
+        if _reproduces(served, exchanges):
+            return served
     method = getattr(model.original, call.method)
     (bound,) = read_models({model.name: partial(method, **call.options) if call.options else method})
     if bound.mode is not None and model.mode is not None and model.mode.gpu_precision is not None:
         bound.mode.keep_precision(model.mode.gpu_precision)
     return bound if _reproduces(bound, exchanges) else None
+
+
+def _select_rounds(model: LiveModel, call: PlannedCall) -> LiveModel:
+    """Return a model with only the boosting rounds that a call names. XGBoost reads an end of 0 as the last one."""
+    rounds = call.options.get("iteration_range")
+    if not is_xgboost_booster(model.model) or not isinstance(rounds, tuple) or not any(rounds):
+        return model
+    try:
+        return replace(model, model=model.model[rounds[0] : rounds[1] or None])
+    except (IndexError, ValueError):  # a linear booster has no rounds to select
+        return model
 
 
 def _is_usual_call(model: LiveModel, call: PlannedCall, arguments: Flat) -> bool:
@@ -194,6 +213,8 @@ def _is_usual_call(model: LiveModel, call: PlannedCall, arguments: Flat) -> bool
         return call.method in (CALL, "predict")
     if model.kind is Kind.TORCH:
         return call.method in _FORWARD_METHODS or getattr(model.unwrapped, call.method) == model.unwrapped.forward
+    if is_xgboost_booster(model.model):
+        return call.method in ("predict", "inplace_predict")
     return call.method == (model.choose_call(arguments.copy_value()).method or CALL)
 
 

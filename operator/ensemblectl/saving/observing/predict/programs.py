@@ -19,6 +19,7 @@ from ensemble_runtime.programs.functions.layout import MODELS_KEY
 from ensemble_runtime.programs.functions.pickled.archive import MODULES_KEY
 from ensemble_runtime.programs.functions.predict.arguments import needs_gradients
 from ensemble_runtime.programs.functions.predict.methods import CALL, ROUTED_METHODS, Method, route_method
+from ensemble_runtime.programs.functions.predict.native_inputs import pack_native_input, unpack_native_input
 from ensemble_runtime.programs.functions.predict.state import ModelState
 from ensemble_runtime.programs.functions.structures import flatten_arguments, flatten_output, to_array
 from ensemblectl.saving.observing.module_observer import ModuleObserver
@@ -69,8 +70,10 @@ class ProgramCopy:
     def repeat_call(self, call: TracedCall) -> Flat:
         """Return the output of a traced call, without the function around it."""
         args, kwargs = call.arguments.copy_value()
+        model = self.models[call.model]
+        args = pack_native_input(model, call.method, args)
         with self._activate():
-            return _copy_output(getattr(self.models[call.model], call.method)(*args, **kwargs))
+            return _copy_output(getattr(model, call.method)(*args, **kwargs))
 
     @contextmanager
     def _activate(self) -> Iterator[None]:
@@ -170,7 +173,7 @@ class TracedFunction:
     def _trace(self, name: str, method: str, own: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if getattr(self._thread, "is_in_call", False):
             return own(*args, **kwargs)
-        arguments = self._copy_arguments(name, args, kwargs)
+        arguments = self._copy_arguments(name, method, args, kwargs)
         if self._before_call is not None:
             self._before_call(() if arguments is None else arguments.leaves)
         is_unchanged = self._check_state(name)
@@ -211,8 +214,9 @@ class TracedFunction:
 
         return record_writes(self._program.models[name])
 
-    def _copy_arguments(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Flat | None:
+    def _copy_arguments(self, name: str, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Flat | None:
         try:
+            args = unpack_native_input(self._program.models[name], method, args)
             structure, leaves = flatten_arguments((args, kwargs))
         except TypeError as error:
             self._tracer.obstacles.setdefault(name, f"no tensors hold its arguments: {error}")

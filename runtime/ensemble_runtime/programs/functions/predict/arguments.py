@@ -26,7 +26,7 @@ def bind_arguments(call: PlannedCall, args: tuple[Any, ...], kwargs: Mapping[str
     """
     for name, value in call.options.items():
         given = kwargs.get(name, call)
-        if not (given is None or np.isscalar(given)) or given != value:
+        if not _is_constant(given) or given != value:
             raise TypeError(f"got another `{name}` than for the sample")
     keywords = {name: value for name, value in kwargs.items() if name not in call.options}
     if keywords:
@@ -35,6 +35,12 @@ def bind_arguments(call: PlannedCall, args: tuple[Any, ...], kwargs: Mapping[str
         return dict(zip(call.parameters, args, strict=False)) | keywords
     is_unambiguous = len(args) == 1 and not isinstance(args[0], tuple | Mapping)
     return args[0] if is_unambiguous else args
+
+
+def _is_constant(value: Any) -> bool:
+    if type(value) is tuple:
+        return all(map(np.isscalar, value))
+    return value is None or np.isscalar(value)
 
 
 def check_leaves(member: MemberLayout, arguments: Any) -> None:

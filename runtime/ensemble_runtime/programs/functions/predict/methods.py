@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 CALL = "__call__"
-ROUTED_METHODS = (CALL, "forward", "predict", "predict_proba", "decision_function")
+ROUTED_METHODS = (CALL, "forward", "predict", "predict_proba", "decision_function", "inplace_predict")
 
 Method = Callable[..., Any]
 Handler = Callable[[Method, tuple[Any, ...], dict[str, Any]], Any]

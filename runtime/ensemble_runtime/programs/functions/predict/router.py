@@ -130,7 +130,7 @@ class Router:
             return own(*args, **kwargs)
         member = route.member.member
         if member in record.replaced:
-            return self._call_replacement(record, route, args, kwargs)
+            return self._call_replacement(record, route, state.model, args, kwargs)
 
         members = record.members
         place = members.choose_place(member, _measure_size(args, kwargs))
@@ -139,7 +139,7 @@ class Router:
         if place is Place.BOTH:
             return self._sample_call(record, route, state, own, args, kwargs)
 
-        output = self._call_member(record, route, args, kwargs) if state.is_unchanged() else CallOutcome.MODEL_CHANGED
+        output = self._call_if_unchanged(record, route, state, args, kwargs)
         if type(output) is not CallOutcome:
             members.count_call(member, members.served)
             return output
@@ -156,7 +156,7 @@ class Router:
         member = route.member.member
         size = _measure_size(args, kwargs)
         started = members.read_clock()
-        output = self._call_member(record, route, args, kwargs) if state.is_unchanged() else CallOutcome.MODEL_CHANGED
+        output = self._call_if_unchanged(record, route, state, args, kwargs)
         obstacle = output if type(output) is CallOutcome else None
         members.count_call(member, obstacle or CallOutcome.SAMPLE)
 
@@ -178,8 +178,10 @@ class Router:
         sample = CallSample(member, size, own_seconds, switched - started, *arrays)
         return output if members.record_sample(sample) else expected
 
-    def _call_replacement(self, record: RecordCalls, route: Route, args: Arguments, kwargs: Keywords) -> Any:
-        output = self._call_member(record, route, args, kwargs)
+    def _call_replacement(
+        self, record: RecordCalls, route: Route, model: Any, args: Arguments, kwargs: Keywords
+    ) -> Any:
+        output = self._call_member(record, route, model, args, kwargs)
         if type(output) is CallOutcome:
             raise ReplacedModelError(
                 f"a call needs the original model '{route.call.model}', but its member's file has been replaced; save "
@@ -188,9 +190,16 @@ class Router:
         record.members.count_call(route.member.member, record.members.served)
         return output
 
-    def _call_member(self, record: RecordCalls, route: Route, args: Arguments, kwargs: Keywords) -> Any:
+    def _call_if_unchanged(
+        self, record: RecordCalls, route: Route, state: ModelState, args: Arguments, kwargs: Keywords
+    ) -> Any:
+        if not state.is_unchanged():
+            return CallOutcome.MODEL_CHANGED
+        return self._call_member(record, route, state.model, args, kwargs)
+
+    def _call_member(self, record: RecordCalls, route: Route, model: Any, args: Arguments, kwargs: Keywords) -> Any:
         """Return the member's output, or else the `CallOutcome` that says why it has none."""
-        rows = route.encode(args, kwargs)
+        rows = route.encode(model, args, kwargs)
         if rows is None:
             return CallOutcome.ARGUMENTS
         member = route.member.member
@@ -271,6 +280,8 @@ def _measure_size(args: Arguments, kwargs: Keywords) -> int:
             values += math.prod(shape)
         elif isinstance(argument, list | tuple):
             values += len(argument)
+        elif type(argument).__name__ == "DMatrix":
+            values += argument.num_row() * argument.num_col()
     return values.bit_length()
 
 

@@ -14,6 +14,7 @@ import numpy as np
 
 from ensemble_runtime.programs.functions.layout import EnsembleLayout, Form, FunctionLayout, MemberLayout, PlannedCall
 from ensemble_runtime.programs.functions.predict.arguments import bind_arguments, check_leaves
+from ensemble_runtime.programs.functions.predict.native_inputs import unpack_native_input
 from ensemble_runtime.programs.functions.structures import find_form
 from ensemble_runtime.programs.functions.tensors.rows import RowCodec, UnfitRowsError
 from ensemble_runtime.programs.transforms.base import Tensors
@@ -37,10 +38,10 @@ class Route:
     frames: FrameCache
     """It is shared with the siblings."""
 
-    def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Tensors | None:
+    def encode(self, model: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Tensors | None:
         """Return the rows of a call, or None if the member would not get equal arguments."""
         try:
-            arguments = bind_arguments(self.call, args, kwargs)
+            arguments = bind_arguments(self.call, unpack_native_input(model, self.call.method, args), kwargs)
             is_shared_frame = len(self.siblings) > 1 and find_form(arguments) is Form.FRAME
             rows = self._encode_once(arguments) if is_shared_frame else self._encode_arguments(arguments)
         except (TypeError, UnfitRowsError):

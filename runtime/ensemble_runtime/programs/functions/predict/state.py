@@ -41,7 +41,7 @@ class ModelState:
 
     def __init__(self, model: Any, *, patches_torch: bool = True, is_reloaded: bool = False) -> None:
         """See `Weights` for the options. `save` patches no library, because it runs in the user's process."""
-        self._model = model
+        self.model = model
         self._copy_weights = partial(Weights, patches_torch=patches_torch, is_reloaded=is_reloaded)
         self._has_run = False
         reachable = Reachable(model)
@@ -99,7 +99,7 @@ class ModelState:
         if self.is_unchanged():
             return False
         if is_first_call:
-            self._take_snapshot(Reachable(self._model))
+            self._take_snapshot(Reachable(self.model))
         return not is_first_call
 
     def _has_same_values(self) -> bool:

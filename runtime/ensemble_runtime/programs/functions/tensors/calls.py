@@ -34,14 +34,21 @@ def call_model(model: Any, call: Call, arguments: Any, *, keeps_objects: bool = 
             converted = dict(converted)
         output = model(list(converted) if isinstance(converted, tuple) else converted, training=False)
     elif call.library == "xgboost-booster":
-        import xgboost
-
-        is_matrix = isinstance(arguments, xgboost.DMatrix)
-        output = model.predict(arguments if is_matrix else xgboost.DMatrix(arguments, enable_categorical=True))
+        output = _call_booster(model, arguments)
     else:
         output = pass_arguments(model, call, arguments)
     structure, leaves = flatten_output(output, keeps_objects=keeps_objects, keeps_types=call.keeps_types)
     return structure, [to_array(leaf).copy() for leaf in leaves]  # a model may reuse the memory of its output
+
+
+def _call_booster(booster: Any, arguments: Any) -> Any:
+    import xgboost
+
+    if isinstance(arguments, xgboost.DMatrix):
+        return booster.predict(arguments)
+    # As in `inplace_predict`, the columns of an array need no names.
+    names = booster.feature_names if isinstance(arguments, np.ndarray) else None
+    return booster.predict(xgboost.DMatrix(arguments, feature_names=names, enable_categorical=True))
 
 
 def pass_arguments(model: Any, call: Call, arguments: Any) -> Any:
