@@ -12,6 +12,9 @@ _TRIALS = 3
 """The first calls run in both places. The latest so many samples count, and the fastest, as noise only adds time."""
 _SLOW_TRIAL_SECONDS = 0.05
 """A call that takes this long needs one trial fewer. Only a second one shows state that it leaves behind."""
+_SHORT_CALL_SECONDS = 0.002
+"""A shorter call is several times as slow when its code is not in the CPU's caches, as in the place that is not chosen.
+Its samples therefore come in runs of `_TRIALS`, the first of which warms the caches."""
 _MAX_TIME_RATIO = 0.95
 """A member must be faster than this, because the own method is always right."""
 _SAMPLE_INTERVAL = 100
@@ -28,6 +31,7 @@ class PlaceSelection:
         self._member_seconds: deque[float] = deque(maxlen=_TRIALS)
         self._faster = Place.OWN_METHOD
         self._calls_until_sample = 0
+        self._samples_in_run = 0
         self.reason = CallOutcome.SLOWER
         """Why the own method is chosen, if it is: the latest sample was slower on the member, or did not fit it."""
 
@@ -49,8 +53,12 @@ class PlaceSelection:
         self._faster = Place.MEMBER if is_member_faster else Place.OWN_METHOD
 
         trials = _TRIALS - 1 if own >= _SLOW_TRIAL_SECONDS else _TRIALS
-        if len(self._own_seconds) < trials:
+        is_short = min(own, member) < _SHORT_CALL_SECONDS and member < math.inf
+        run_length = _TRIALS if is_short else 1
+        self._samples_in_run += 1
+        if len(self._own_seconds) < trials or self._samples_in_run < run_length:
             return
+        self._samples_in_run = 0
         # The attempt of a call that does not fit costs little.
         cost = 1.0 if member == math.inf else max(own / member, member / own)
-        self._calls_until_sample = min(round(_SAMPLE_INTERVAL * cost), _MAX_CALLS_BETWEEN_SAMPLES)
+        self._calls_until_sample = run_length * min(round(_SAMPLE_INTERVAL * cost), _MAX_CALLS_BETWEEN_SAMPLES)

@@ -42,6 +42,23 @@ def test_choice_follows_a_lasting_change():
     assert Place.MEMBER not in count_places(selection, 0.01, 0.02, 1000)
 
 
+@pytest.mark.parametrize(("first", "last"), [(Place.MEMBER, Place.OWN_METHOD), (Place.OWN_METHOD, Place.MEMBER)])
+def test_short_call_leaves_a_place_that_is_faster_only_than_the_cold_other_one(first, last):
+    selection = PlaceSelection()
+    seconds = {first: 1e-4, last: 3e-4}
+    count_places(selection, seconds[Place.OWN_METHOD], seconds[Place.MEMBER], 3)
+
+    places = []
+    for _ in range(2000):
+        is_warm = places[-1:] in ([Place.BOTH], [last])
+        places.append(selection.choose())
+        if places[-1] is Place.BOTH:
+            seconds[last] = 5e-5 if is_warm else 3e-4
+            selection.record(seconds[Place.OWN_METHOD], seconds[Place.MEMBER])
+    assert places[0] is first
+    assert first not in places[1000:]
+
+
 def test_samples_never_end_and_add_little_to_the_faster_place():
     generator = random.Random(0)
     for _ in range(20):
