@@ -24,7 +24,7 @@ from ensemblectl.data.sample import SampleFile
 from ensemblectl.running.local.measured_plans import load_measured_plan
 from ensemblectl.running.local.planning import PlanningInput, find_best_plans, prepare_planning
 from ensemblectl.running.local.serving import local_runtime_config
-from ensemblectl.running.local.unprofiled_plans import may_run_in_place
+from ensemblectl.running.local.unprofiled_plans import build_nominal_plan, may_run_in_place
 
 _SHORT_JOB_SECONDS = 30.0
 """A job that the reference models finish in this time cannot repay full profiles."""
@@ -116,6 +116,9 @@ def plan_check(manifest: Manifest, profiles: Sequence[Path], data: SampleFile | 
     if data is not None or not is_project:
         return plan_few_rows(manifest, profiles, data)
     prepared = prepare_planning(manifest, profiles, quick=True, has_few_rows=True, shows_plan=False)
+    if prepared.is_nominal:  # the solver would import SciPy
+        prepared = replace(prepared, devices=prepared.devices[:1])
+        return OfflinePlan(prepared, build_nominal_plan(prepared.problem))
     return _keep_one_device(OfflinePlan(prepared, _solve(prepared)))
 
 

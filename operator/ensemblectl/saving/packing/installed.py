@@ -113,10 +113,24 @@ class Installation:
 
     def __init__(self, packages: Mapping[str, Package]) -> None:
         self.packages = packages
-        self._providers: dict[str, list[Package]] = {}
-        for package in packages.values():
+
+    @cached_property
+    def _providers(self) -> dict[str, list[Package]]:
+        """By top-level module. It needs the file list of every package, which is slow to search."""
+        providers: dict[str, list[Package]] = {}
+        for package in self.packages.values():
             for module in package.modules:
-                self._providers.setdefault(module, []).append(package)
+                providers.setdefault(module, []).append(package)
+        return providers
+
+    def find_editable_packages(self, module: str, path: Path) -> list[Package]:
+        """Return the editable packages that provide a module from some path in their source folders."""
+        packages = []
+        for package in self.packages.values():
+            is_in_source = package.project is not None and path.is_relative_to(package.project)
+            if is_in_source and module.partition(".")[0] in package.modules:
+                packages.append(package)
+        return packages
 
     def find_packages(self, modules: Iterable[str]) -> set[str]:
         """Return the packages that provide these modules."""

@@ -189,11 +189,10 @@ def _list_metadata(survey: Survey) -> Iterator[tuple[Path, bytes]]:
     renamed = {Path(folder): module for module, folder in survey.entry.renamed_packages.items()}
     for path in survey.packages:
         import_path = Path(survey.entry.import_paths[0]) if path in renamed else path.parent
-        for name in installation.find_packages([renamed.get(path, path.stem)]):
-            package = installation.packages[name]
+        for package in installation.find_editable_packages(renamed.get(path, path.stem), path):
             text = package.distribution.read_text("METADATA")
-            if text is not None and package.project is not None and path.is_relative_to(package.project):
-                folder = f"{name.replace('-', '_')}-{package.distribution.version}.dist-info"
+            if text is not None:
+                folder = f"{package.name.replace('-', '_')}-{package.distribution.version}.dist-info"
                 yield import_path / folder / "METADATA", text.encode()
 
 

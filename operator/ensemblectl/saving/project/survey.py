@@ -280,8 +280,7 @@ def _list_renamed_packages() -> Iterator[tuple[str, str]]:
         parts = tuple(name.split("."))
         if not folder.is_absolute() or folder.parts[-len(parts) :] == parts:
             continue
-        projects = [installation.packages[package].project for package in installation.find_packages([name])]
-        if any(project is not None and folder.is_relative_to(project) for project in projects):
+        if installation.find_editable_packages(name, folder):
             yield name, str(folder.resolve())
 
 
@@ -291,8 +290,7 @@ def _list_import_paths(packages: Sequence[Path], initial_paths: Sequence[str]) -
     folders = [path for path in map(Path, initial_paths) if path.absolute() in parents]
     installation = read_installation()
     for package in packages:
-        projects = [installation.packages[name].project for name in installation.find_packages([package.stem])]
-        if any(project is not None and package.is_relative_to(project) for project in projects):
+        if installation.find_editable_packages(package.stem, package):
             folders.append(package.parent)
     return [str(folder.resolve()) for folder in folders]
 
@@ -349,9 +347,12 @@ class _FileChanges:
     def _select_changed(self, names: set[str]) -> list[Path]:
         changed = []
         for path in map(Path, sorted(names)):
-            is_system_file = any(map(path.is_relative_to, _SYSTEM_FOLDERS)) or "__pycache__" in path.parts
             with suppress(OSError):
                 is_recent = self.started_ns <= path.stat().st_mtime_ns <= time.time_ns()
-                if is_recent and not is_system_file and self._watch.is_lasting_file(path):
+                if is_recent and not _is_system_file(path) and self._watch.is_lasting_file(path):
                     changed.append(path)
         return changed
+
+
+def _is_system_file(path: Path) -> bool:
+    return any(map(path.is_relative_to, _SYSTEM_FOLDERS)) or "__pycache__" in path.parts

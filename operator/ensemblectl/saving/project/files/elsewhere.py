@@ -104,11 +104,12 @@ class ProjectScope:
 
     def is_outside(self, path: Path) -> bool:
         """Return whether a path is neither the project's, nor installed, nor temporary, nor describes the machine."""
-        is_installed = "__pycache__" in path.parts or is_installed_file(path)
+        if "__pycache__" in path.parts or is_installed_file(path):  # an import reads thousands of these
+            return False
         is_of_machine = any(map(path.is_relative_to, _MACHINE_FOLDERS))
         is_of_machine |= path.parent == Path("/etc") and path.name in _MACHINE_FILES
         is_of_machine |= path.parent in self._library_folders and ".so" in path.suffixes
-        if is_installed or is_of_machine or is_own_file(path) or path in self._ignored:
+        if is_of_machine or is_own_file(path) or path in self._ignored:
             return False
         return not path.is_relative_to(self._root) and not self._is_temporary(path)
 
