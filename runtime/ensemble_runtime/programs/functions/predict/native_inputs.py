@@ -65,13 +65,17 @@ def _read_pool(model: Any, pool: Any) -> Array:
 def _read_dmatrix(booster: Any, matrix: Any) -> Array:
     if type(matrix) is not sys.modules["xgboost"].DMatrix:
         raise TypeError(f"got a {type(matrix).__name__}, expected a DMatrix")
-    if "c" in (matrix.feature_types or ()) or "c" in (booster.feature_types or ()):
+    if _has_categories(matrix) or _has_categories(booster):
         raise TypeError("its DMatrix has categorical features")
     if booster.feature_names not in (None, matrix.feature_names):
         raise TypeError("its DMatrix has other feature names than the model")
     if _has_base_margin(matrix):
         raise TypeError("its DMatrix has a base margin")
     return _copy_features(matrix)
+
+
+def _has_categories(owner: Any) -> bool:
+    return "c" in (owner.feature_types or ())
 
 
 def _has_base_margin(matrix: Any) -> bool:
