@@ -52,7 +52,9 @@ _BATCH_SIZES = (1, 16, 128)
 _MIN_SECONDS = 1.0
 """The timed CPU seconds of a profile, over all batch sizes. Shorter timings follow the noise of a shared machine."""
 _MAX_SECONDS = 3.0
-"""No further item is started after this time."""
+"""No further item is started after this CPU time, and no further pass over the items after this wall time."""
+_MAX_PASS_SECONDS = 30.0
+"""The wall time after which a pass is cut short."""
 _MAX_REQUESTS = 128
 _SHORTEST_SECONDS = 1e-7
 """A profile's time must be positive."""
@@ -309,13 +311,18 @@ def _time_calls(
 
     predictor.rows = 0.0
     started = time.process_time()
+    wall_started = time.monotonic()
     count = 0
     while True:
         calls[count % len(calls)]()
         count += 1
         seconds = time.process_time() - started
         is_whole_pass = count % len(calls) == 0  # items differ in cost, so each counts equally often
-        if seconds > _MAX_SECONDS or (is_whole_pass and seconds > min_seconds):
+        # Code that waits for a child process or a service would need minutes to collect the CPU time.
+        wall_seconds = time.monotonic() - wall_started
+        has_enough = seconds > min_seconds or wall_seconds > _MAX_SECONDS
+        is_out_of_time = seconds > _MAX_SECONDS or wall_seconds > _MAX_PASS_SECONDS
+        if is_out_of_time or (is_whole_pass and has_enough):
             return seconds / count, count
 
 
