@@ -41,6 +41,7 @@ NOT_UPLOADED = {
     "VolumeMount.mount_path": "within a pod",
     "VolumeMount.sub_path": "within a pod",
     "FunctionsOptions.external_paths": "within a pod",
+    "FunctionsOptions.writable_paths": "within a pod",
     "FunctionsOptions.written_paths": "within a pod",
     "FunctionsOptions.writes_folder": "within a pod",
     "AppOptions.path": "a route of the app",
