@@ -95,6 +95,7 @@ def check_model(model: Any, path: Path, table: pd.DataFrame, engines: tuple[str,
         ("SKLearn", 0, {"max_depth": 6}, ENGINES),
     ],
 )
+@pytest.mark.filterwarnings("ignore:.*`booster=dart` is deprecated")  # XGBoost attributes it to its caller
 def test_predictions_equal_the_librarys(library, classes, options, engines, tmp_path):
     model = train(library, TABLE, classes, **options)
     check_model(model, save(model, tmp_path), make_table(300, seed=1), engines)
