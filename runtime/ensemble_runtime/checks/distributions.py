@@ -26,4 +26,9 @@ def is_distribution(values: Array, axis: int = -1, tolerance: float | None = Non
 
 def list_distribution_axes(batch: Array, tolerance: float | None = None) -> list[int]:
     """Return the axes of a batch's rows that have several classes, and along which it `is_distribution`."""
-    return [axis for axis in range(1, batch.ndim) if batch.shape[axis] > 1 and is_distribution(batch, axis, tolerance)]
+    axes = []
+    for axis in range(1, batch.ndim):
+        has_several_classes = batch.shape[axis] > 1
+        if has_several_classes and is_distribution(batch, axis, tolerance):
+            axes.append(axis)
+    return axes
