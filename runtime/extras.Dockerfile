@@ -24,9 +24,7 @@ RUN --mount=type=secret,id=PIP_INDEX_URL --mount=type=secret,id=TORCH_INDEX \
       echo "--build-arg: got a URL with credentials, which the image would record; pass it with --secret" >&2; exit 2; \
     fi; \
     : "${EXTRAS:?pass --build-arg EXTRAS=NAME}"; \
-    apt-get update; \
-    DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends python3-venv; \
-    /usr/bin/python3 -m venv /tmp/builder; \
+    python -m venv /tmp/builder; \
     install="/tmp/builder/bin/pip --python /opt/ensembles/bin/python install --no-cache-dir"; \
     python -c 'import sys, ensemble_runtime.util.installation as i; print(*i.list_requirements(sys.argv[1].split(",")), sep="\n")' \
       "${EXTRAS},s3" > /tmp/builder/extras.txt; \
@@ -35,6 +33,5 @@ RUN --mount=type=secret,id=PIP_INDEX_URL --mount=type=secret,id=TORCH_INDEX \
       bash /opt/with-mirrors.sh sh -c '"$@" --index-url "$(printenv TORCH_INDEX)"' - $install 'torch<2.16' torchvision; \
     fi; \
     bash /opt/with-mirrors.sh $install --requirement /tmp/builder/extras.txt $(printenv PACKAGES); \
-    apt-get purge -y --auto-remove python3-venv; \
-    rm -rf /tmp/builder /var/lib/apt/lists/* /var/cache/apt /var/log/*
+    rm -rf /tmp/builder
 USER 65532:65532

@@ -6,7 +6,6 @@ import gc
 import importlib.util
 import re
 import sys
-import sysconfig
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -15,7 +14,6 @@ import pytest
 from xdist.scheduler import LoadScopeScheduling
 
 from ensemblectl.cli.output import show_messages_on_stderr
-from ensemblectl.cluster.push.images.needs import IMAGE_PYTHON
 from support.file_times import FileTimes
 from support.passive_threads import make_threads_passive, set_native_variables
 from support.seeds import SEED_VARIABLE, read_seed, rotate_slow_cases, seed_hypothesis
@@ -50,10 +48,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         folder = item.path.relative_to(TESTS).parts[0]
         if folder in MARKED_FOLDERS:
             item.add_marker(folder)
-        if item.path.is_relative_to(TESTS / "cluster" / "machines"):
-            item.add_marker("image_python")
-        if item.get_closest_marker("image_python") and sysconfig.get_python_version() != IMAGE_PYTHON:
-            item.add_marker(pytest.mark.skip(f"needs Python {IMAGE_PYTHON}; use .venv-image from `make image-venv`"))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -43,7 +43,7 @@ jobs:
         with:
           cache: system
       - name: Run the tests
-        run: sudo env "PATH=$PATH" CI=true make --keep-going test-all
+        run: sudo env "PATH=$PATH" CI=true make --keep-going test typecheck test-compatibility test-integration
       - name: Let the runner save the cache
         run: sudo chown -R "$USER" ~/.cache/ensembles
 

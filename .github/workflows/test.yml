@@ -24,6 +24,8 @@ jobs:
           cache: system
       # The test cluster's nodes need root. The tests also run actionlint on these workflows.
       - name: Run the tests
-        run: sudo env "PATH=$PATH" .ci/run
+        env:
+          CI_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
+        run: sudo env "PATH=$PATH" "CI_BASE=$CI_BASE" .ci/run
       - name: Let the runner save the cache
         run: sudo chown -R "$USER" ~/.cache/ensembles

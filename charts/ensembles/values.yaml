@@ -57,6 +57,8 @@ runtime:
     tag: ""
     # Digest. It takes precedence over the tag.
     digest: ""
+  # The versions in these images. An ensemble whose pickles need others keeps its image.
+  versions: [python==3.14, scikit-learn==1.10.0, xgboost==3.4.1]
   # Choose the image by each GPU's driver and compute capability. If false, every GPU gets the full image.
   matchGpus: true
   # Roll out these images to the ensembles that run others. The operator then gets permission to patch ensembles.

@@ -1,6 +1,6 @@
 """The large image, built from the Dockerfile, serves members of every format on a CPU.
 
-The file name keeps this test out of collection, because the image has about 8 GB. `make test-full-image` runs it.
+The file name keeps this test out of collection, because the image has about 8 GB. The nightly workflow runs it.
 """
 
 from __future__ import annotations

@@ -91,7 +91,7 @@ def test_environment_matches_operator_settings(helm: Helm, values: dict[str, Any
     if not values:
         defaults = Settings(runtime_image_onnx="x", runtime_image_full="x").model_dump()
         differing = {name for name, value in settings.model_dump().items() if value != defaults[name]}
-        images = {"runtime_image_onnx", "runtime_image_full", "runtime_image_cuda12"}
+        images = {"runtime_image_onnx", "runtime_image_full", "runtime_image_cuda12", "runtime_versions"}
         assert differing == {*images, "static_namespace", "installation", "eviction_webhook"}
 
 

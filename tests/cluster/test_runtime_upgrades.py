@@ -5,6 +5,7 @@ The operator is a process with the Deployment's environment and the ServiceAccou
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
 import sys
@@ -191,3 +192,24 @@ def test_command_and_chart_value_move_one_ensemble_at_a_time(installation: Insta
     with installation.run_operator():
         wait_for_runtimes(space, "Current", "localhost/ensemble-runtime:next")
         assert count_surge_pods(recording) == 1
+
+
+def test_command_leaves_an_ensemble_on_the_image_with_its_python(installation: Installation) -> None:
+    space = installation.space
+    with installation.run_operator():
+        space.apply("one", devices=ONE_GPU)
+        pins = ["cloudpickle==3", "python==3.11"]
+        patch = json.dumps([{"op": "add", "path": "/spec/members/0/model/trainedWith", "value": pins}])
+        space.plane.kubectl("patch", "ie", "one", "--type=json", "--patch", patch, namespace=space.namespace)
+        space.wait("one", "UpToDate")
+    before = list_uids(space)
+
+    installation.upgrade()
+    with installation.run_operator():
+        wait_for(lambda: space.status("one")["runtime"]["state"] == "Outdated", "the new operator's status")
+        rejected = run_upgrade("one")
+
+    assert rejected.returncode == 76, rejected.stderr
+    assert "need python==3.11" in rejected.stdout and "--build-image" in rejected.stdout
+    assert {pod["metadata"]["uid"] for pod in space.pods("one")} <= before
+    assert space.status("one")["runtime"]["images"] == [installation.old_image]

@@ -1,4 +1,7 @@
-"""Checks that the declared versions of Python and of the dependencies install and work. It needs a package index."""
+"""Checks that the declared versions of Python and of the dependencies install and work. It needs a package index.
+
+Pickled functions load only on the version of Python that saved them, so the stored folders run here too.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +9,16 @@ from pathlib import Path
 
 import pytest
 
+from support.environments import provide_old_environment
 from support.wheels import build_wheel
 
 
 @pytest.fixture(scope="session")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build_wheel(tmp_path_factory.mktemp("wheel"))
+
+
+@pytest.fixture(scope="session")
+def old_programs() -> Path:
+    """The `bin` folder of an environment with the Python and the libraries of the stored folders."""
+    return provide_old_environment("torch", "fastapi", "flask")

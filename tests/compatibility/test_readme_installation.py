@@ -106,7 +106,7 @@ def assert_examples_use_the_kernel(installation: Installation) -> dict[str, str]
 
 
 def assert_misread_files_are_recognized(installation: Installation) -> None:
-    """Load the newest XGBoost's files with this environment's, which on Python 3.11 is that of the images."""
+    """Load the newest XGBoost's files with this environment's, which is that of the images."""
     import xgboost
 
     installation.run("python", HERE / "write_boosters.py")

@@ -44,7 +44,7 @@ def expected(probabilities: dict[str, np.ndarray]) -> np.ndarray:
 
 @pytest.fixture(scope="module")
 def rows(workspace: Workspace, probabilities: dict[str, np.ndarray]) -> pd.DataFrame:
-    return pd.read_csv(workspace.folder / "rows.csv", float_precision="round_trip")[FEATURES]
+    return pd.read_csv(workspace.folder / "rows.csv")[FEATURES]
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ import subprocess
 from functools import cache
 from pathlib import Path
 
-from support.environments import provide_environment
+from support.environments import provide_environment, provide_old_environment
 
 REQUIREMENT = "autogluon.tabular==1.6.3"
 OLDEST = "autogluon.tabular==1.4.0"
@@ -20,6 +20,8 @@ TRAINING = Path(__file__).with_name("autogluon_training.py")
 @cache
 def provide_autogluon(requirement: str = REQUIREMENT) -> Path:
     """Return the `bin` folder of the environment. It uses the project's own torch and boosting libraries."""
+    if requirement == OLDEST:  # it does not run on the project's Python
+        return provide_old_environment(requirement, "torch")
     return provide_environment(requirement)
 
 

@@ -22,9 +22,10 @@ from ensemblectl.cluster.push.images.needs import read_image_versions
 from ensemblectl.util.choices import ImageBuilder, ImagePlatform
 from support.autogluon_predictors import REQUIREMENT
 from support.environments import CACHE, UV
-from support.installations import list_cpu_requirements, provide_standalone_python
+from support.installations import list_cpu_requirements
 from support.main_job import Workspace, run
 from support.testbed import enclosure, images
+from support.testbed.pythons import provide_standalone_python
 from support.wheels import build_wheel
 
 _TRAIN_PIPELINE = """
@@ -158,7 +159,7 @@ class Project:
 
     @property
     def base_image(self) -> str:
-        return f"localhost/python:{self.python}"
+        return images.name_python_base(self.python)
 
     def install(self, folder: Path) -> Workspace:
         """Install the wheel beside the cached packages, and return an empty workspace."""
@@ -248,7 +249,7 @@ def provide_layers(project: Project, also_without: str | None = None) -> None:
     """Build a project's image, and one that lacks a pin, if this machine can run real nodes."""
     if enclosure.missing() is not None:
         return
-    images.provide_python_base(project.base_image, provide_standalone_python(project.python).resolve().parents[1])
+    images.provide_python_base(project.python)
     with tempfile.TemporaryDirectory() as scratch:
         workspace = project.install(Path(scratch))
         project.train(workspace, seed=0)

@@ -27,7 +27,7 @@ Providers = Mapping[str, Callable[[], object]]
 
 
 def provide_image(image: images.Image) -> None:
-    """Build an image with an extra, if this machine can run real nodes."""
+    """Build a further image, if this machine can run real nodes."""
     if enclosure.missing() is None:
         images.provide_derived(image)
 
@@ -49,8 +49,10 @@ SYSTEM: Providers = {
     "distilbert": provide_distilbert,
     "onnxruntime-gpu": real_provider.provide_wheel,
     "gateway-api": partial(provide_for_go, add_ons.provide_gateway_api),
+    "kserve": third_party.provide_kserve,
+    "ocr-models": third_party.provide_ocr_models,
 }
-"""For `make test-system`, and so for CI, which starts with empty caches."""
+"""For `make test-integration`, and so for CI, which starts with empty caches."""
 
 USED_THROUGH = {"onnxruntime-gpu": "support.gpu", "gateway-api": "run_traefik"}
 """Only test files that contain this text need the download. The README's comparisons need the rest of `SYSTEM`."""
@@ -78,34 +80,25 @@ SLOW: Providers = {
     "node-client": third_party.provide_node_client,
     "perf-analyzer": third_party.provide_perf_analyzer,
     "keda": partial(provide_for_go, add_ons.provide_keda),
-}
-"""For `make test-slow`."""
-
-IMAGE_PYTHON: Providers = {"autogluon": autogluon_predictors.provide_autogluon}
-"""For `make test-image-python`. An environment belongs to one interpreter."""
-
-SLOW_IMAGE_PYTHON: Providers = {
-    "autogluon-oldest": partial(autogluon_predictors.provide_autogluon, autogluon_predictors.OLDEST),
-    "older-sklearn": third_party.provide_older_sklearn,
-    "xgboost-2": third_party.provide_xgboost_2,
+    "ocr-models": third_party.provide_ocr_models,
+    "old-runtime": third_party.provide_old_runtime,
+    "old-runtime-image": partial(provide_image, images.OLDEST_RUNTIME),
     "autogluon-image": partial(built_images.provide_layers, built_images.PREDICTOR),
     "sklearn-image": partial(built_images.provide_layers, built_images.PIPELINE),
     "notebook-image": partial(built_images.provide_layers, built_images.NOTEBOOK),
     "readme-image": partial(built_images.provide_layers, built_images.WHALES, built_images.LAZY_PACKAGE),
 }
-"""For `make test-slow-image-python`."""
+"""For `make test-slow`."""
 
 FULL_IMAGE: Providers = {
     "nnunet": provide_nnunet,
     "nnunet-image": partial(provide_image, images.with_extra("nnunet")),
 }
-"""For `make test-full-image`."""
+"""For the tests of the large images, in the files `slow_*.py`."""
 
 SUITES = {
     "system": SYSTEM,
     "slow": SLOW,
-    "image-python": IMAGE_PYTHON,
-    "slow-image-python": SLOW_IMAGE_PYTHON,
     "full-image": FULL_IMAGE,
 }
 

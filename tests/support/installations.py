@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import sys
 import sysconfig
 import tomllib
@@ -16,13 +15,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import pytest
 from packaging.requirements import Requirement
 
 from ensemblectl.running.local.training.requirements import substitute_cpu_build
 from support.doc_examples import ROOT
-from support.environments import CACHE, UV
+from support.environments import UV
 from support.main_job import run
+from support.testbed.pythons import can_run, provide_standalone_python
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 PYTHON_VERSIONS = [
@@ -98,30 +97,6 @@ def provide_python(version: str) -> Path:
         return Path(sys.executable).resolve()
     name = f"python{version}"
     on_path = shutil.which(name)
-    if on_path and _can_run(on_path, "--version"):  # pyenv has shims for versions that are not active
+    if on_path and can_run(on_path, "--version"):  # pyenv has shims for versions that are not active
         return Path(on_path)
     return provide_standalone_python(version)
-
-
-def provide_standalone_python(version: str) -> Path:
-    """Return an interpreter from conda-forge or uv, whose folder also works in a container."""
-    name = f"python{version}"
-    prefix = CACHE.with_name("python") / version
-    from_conda = prefix / "bin" / name
-    if not _can_run(from_conda, "--version"):
-        channel = ["--override-channels", "--channel", "conda-forge"]
-        _can_run("micromamba", "create", "--yes", "--prefix", prefix, *channel, f"python={version}")
-    if from_conda.exists():
-        return from_conda
-
-    if not _can_run(UV, "python", "install", "--no-bin", version):
-        give_up = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
-        give_up(f"{name} is not on the PATH, and neither micromamba nor uv can install it")
-    return Path(run(UV, "python", "find", "--managed-python", "--no-project", version).stdout.strip())
-
-
-def _can_run(*command: str | Path) -> bool:
-    try:
-        return subprocess.run(command, capture_output=True).returncode == 0
-    except FileNotFoundError:
-        return False

@@ -1,11 +1,12 @@
 """Selects the test files of a CI run, so that the run fits its time budget.
 
-A run has the required files, a limited number of recently changed files, and the slice of the commit's date. The
-selection depends only on the commit. A file's slice depends only on its path, so any seven consecutive dates cover
-every file, whichever files are added in between.
+A run has the required files, and the tests of what the latest commits changed. Each changed package has a queue of
+files from `support.affected_tests`. The queues share a budget of estimated seconds, and the more recent a change, the
+larger its share. So the selection depends only on the commits, and on CI_BASE if that names the last tested one.
+Estimates can be wrong and machines slow, so after `--deadline` only the required tests start.
 
-As a script, this module prints the selection, and needs no virtual environment. As a pytest plug-in, it adds the option
-`--selection`, which the Makefile sets from its variable SELECTION.
+As a script, this module prints the selection, and needs no virtual environment. As a pytest plug-in, it adds the
+options `--selection` and `--deadline`.
 
 PYTEST_DONT_REWRITE, because `support.seeds` imports this module before pytest loads it.
 """
@@ -13,9 +14,12 @@ PYTEST_DONT_REWRITE, because `support.seeds` imports this module before pytest l
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import shutil
 import subprocess
+import sys
+import time
 import zlib
 from collections import Counter
 from dataclasses import dataclass
@@ -27,43 +31,63 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import pytest
 
+if __name__ == "__main__":
+    sys.path[0] = str(Path(__file__).parents[1])
+
+from support.affected_tests import AffectedTests, read_modules
+
 ROOT = Path(__file__).parents[2]
 FOLDERS = ("tests/cluster", "tests/compatibility", "tests/integration", "tests/smoke", "tests/unit")
 REQUIRED = (
-    # An installation of the chart, a rollout and a rollback, on real nodes.
+    # The README's deployment, a rollout and a rollback, on real nodes.
+    "tests/cluster/machines/test_readme_project.py",
     "tests/cluster/machines/test_verified_blend.py",
     # The released interfaces, and the files that releases have stored.
+    "tests/compatibility/test_old_libraries.py",
+    "tests/compatibility/test_recorded_requests.py",
+    "tests/compatibility/test_stored_",
     "tests/integration/stored/",
     "tests/unit/operator/manifests/test_previous_runtime.py",
     "tests/unit/stored/",
     "tests/unit/surface/",
 )
 """Every run has the files whose paths start like this, and those that prove a row of the README's results."""
-SLICES = 7
+BASE_VARIABLE = "CI_BASE"
 LATEST_COMMITS = 50
-MAX_CHANGED_FILES = 10
-"""The most files that changes add to a run. The required files and the slice need the rest of the budget."""
+BUDGET_SECONDS = 1000
+"""For the files that changes add, summed over the workers. The required files need the rest of the run."""
+_TEST_SECONDS = {
+    "tests/cluster/machines/": 45,
+    "tests/cluster/": 10,
+    "tests/compatibility/": 30,
+    "tests/integration/": 4,
+    "tests/": 2,
+}
+"""Rough estimates for one test function with all its cases, by the first prefix that fits."""
+_FILE_SECONDS = 5
+"""For a file's imports and fixtures."""
 PARTS = ("all", "selected", "left-out")
 
 _README_MARKER = re.compile(r"^@pytest\.mark\.readme\(", re.MULTILINE)
-_SCHEDULED_FILE = re.compile(r"^pytestmark = .*mark\.(slow|hub)\b", re.MULTILINE)
+_SCHEDULED_FILE = re.compile(r"^pytestmark = (.*|\[\s+pytest\.)mark\.(slow|hub)\b", re.MULTILINE)
+_SCHEDULED_TEST = re.compile(r"^@pytest\.mark\.(slow|hub)$", re.MULTILINE)
+_TEST = re.compile(r"^ *(async )?def test_", re.MULTILINE)
 _MARKER_BEYOND_MAKE_TEST = re.compile(r"mark\.(lengthy|browser|proxy|extended)\b")
 _NO_TESTS_COLLECTED = 5
 
 
 @dataclass(frozen=True)
 class Selection:
-    """The test files of a commit, relative to the checkout. Each is in exactly one of the first four lists."""
+    """The test files of a commit, relative to the checkout. Each is in exactly one list."""
 
     required: list[str]
     changed: list[str]
-    sliced: list[str]
+    """The most relevant first."""
     left_out: list[str]
-    changed_but_left_out: list[str]
 
     def list_files(self, part: str) -> list[str]:
         """Return the files of one of `PARTS`."""
-        selected = self.required + self.changed + self.sliced
+        selected = self.required + self.changed
         parts = {"all": selected + self.left_out, "selected": selected, "left-out": self.left_out}
         return sorted(parts[part])
 
@@ -83,12 +107,19 @@ def read_commit_date(root: Path) -> date:
     return datetime.fromtimestamp(seconds, UTC).date()
 
 
-def read_changed_paths(root: Path) -> list[str]:
-    """Return the paths that the latest commits changed, the most recent first."""
+def read_changes(root: Path) -> list[list[str]]:
+    """Return the changed paths of the work tree if it has any, and of each of the latest commits, the newest first."""
+    base = os.environ.get(BASE_VARIABLE, "")
+    has_base = bool(base) and bool(_run_git(root, "rev-parse", "--verify", "--quiet", f"{base}^{{commit}}"))
     # The oldest commit of a shallow clone has no parent, and would seem to add every file.
     commits = [f"--max-count={LATEST_COMMITS}", "--min-parents=1", "--no-merges"]
-    lines = _run_git(root, "log", *commits, "--no-show-signature", "--no-renames", "--name-only", "--format=")
-    return list(dict.fromkeys(lines))
+    if has_base:
+        commits.append(f"{base}..HEAD")
+    lines = _run_git(root, "log", *commits, "--no-show-signature", "--no-renames", "--name-only", "--format=%x00")
+
+    changes = [_run_git(root, "diff", "HEAD", "--no-renames", "--name-only")]
+    changes += [paths.split() for paths in "\n".join(lines).split("\0")]
+    return [paths for paths in changes if paths]
 
 
 def read_test_files(root: Path) -> dict[str, str]:
@@ -100,47 +131,73 @@ def read_test_files(root: Path) -> dict[str, str]:
     return sources
 
 
-def _is_in_slice(file: str, day: date) -> bool:
-    return zlib.crc32(file.encode()) % SLICES == day.toordinal() % SLICES
-
-
-def _can_add_tests(file: str, source: str) -> bool:
-    """Return False for a file that `make test` runs whole, or that only the scheduled workflow runs."""
+def estimate_seconds(file: str, source: str) -> int:
+    """Return the time that a file adds to a run. It is 0 if `make test` or the scheduled workflow runs all of it."""
     if _SCHEDULED_FILE.search(source):
-        return False
-    if file.startswith(("tests/smoke/", "tests/unit/")):
-        return _MARKER_BEYOND_MAKE_TEST.search(source) is not None
-    return True
+        return 0
+    is_in_make_test = file.startswith(("tests/smoke/", "tests/unit/"))
+    if is_in_make_test and not _MARKER_BEYOND_MAKE_TEST.search(source):
+        return 0
+    tests = len(_TEST.findall(source)) - len(_SCHEDULED_TEST.findall(source))
+    if tests <= 0:
+        return 0
+    test_seconds = next(seconds for prefix, seconds in _TEST_SECONDS.items() if file.startswith(prefix))
+    return _FILE_SECONDS + tests * test_seconds
 
 
-def select_files(sources: dict[str, str], changed_paths: list[str], day: date) -> Selection:
-    """Select from the results of `read_test_files`, `read_changed_paths` and `read_commit_date`."""
-    required, sliced, others = [], [], []
-    for file, source in sources.items():
-        if file.startswith(REQUIRED) or _README_MARKER.search(source):
-            required.append(file)
-        elif _is_in_slice(file, day):
-            sliced.append(file)
-        else:
-            others.append(file)
+def _is_required(file: str, source: str) -> bool:
+    return file.startswith(REQUIRED) or _README_MARKER.search(source) is not None
 
-    changed_others = [file for file in changed_paths if file in others]
-    candidates = [file for file in changed_others if _can_add_tests(file, sources[file])]
-    changed = candidates[:MAX_CHANGED_FILES]
-    left_out = [file for file in others if file not in changed]
-    return Selection(required, changed, sliced, left_out, candidates[MAX_CHANGED_FILES:])
+
+def select_files(tests: dict[str, str], modules: dict[str, str], changes: list[list[str]]) -> Selection:
+    """Select from the results of `read_test_files`, `read_modules` and `read_changes`."""
+    required = [file for file, source in tests.items() if _is_required(file, source)]
+    seconds = {file: estimate_seconds(file, source) for file, source in tests.items() if file not in required}
+    affected = AffectedTests({file: tests[file] for file in seconds if seconds[file]}, modules)
+
+    # Weighted fair queuing: a file's turn comes when its queue has received the seconds of the files before it.
+    turns: dict[str, float] = {}
+    for age, paths in enumerate(changes, start=1):
+        queues = affected.list_queues(paths)
+        for queue in queues:
+            waited = 0
+            for file in queue:
+                turn = (waited + _FILE_SECONDS) * age * len(queues)
+                turns[file] = min(turn, turns.get(file, turn))
+                waited += seconds[file]
+
+    changed = []
+    remaining = BUDGET_SECONDS
+    # The hash spreads a wide change over the packages, whose first files all have the same turn.
+    for file in sorted(turns, key=lambda file: (turns[file], zlib.crc32(file.encode()))):
+        if seconds[file] <= remaining:
+            changed.append(file)
+            remaining -= seconds[file]
+    return Selection(required, changed, [file for file in seconds if file not in changed])
 
 
 @cache
 def read_selection(root: Path) -> Selection:
     """Return the selection of a checkout."""
-    return select_files(read_test_files(root), read_changed_paths(root), read_commit_date(root))
+    return select_files(read_test_files(root), read_modules(root), read_changes(root))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--selection", choices=PARTS, default="all", help="run only the files that CI selects, or the rest"
     )
+    parser.addoption("--deadline", type=int, metavar="UNIX_TIME", help="from then on, start only the required tests")
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    import pytest  # the script runs without it
+
+    deadline = item.config.option.deadline
+    if deadline is None or time.time() < deadline:
+        return
+    root = item.config.rootpath
+    if item.path.relative_to(root).as_posix() not in read_selection(root).required:
+        pytest.skip("the run is out of time")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -155,7 +212,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Let a tier pass that has no file in the selection, as the compatibility tier has on some dates."""
+    """Let a tier pass that has no file in the selection."""
     is_partial = session.config.option.selection != "all"
     if is_partial and session.exitstatus == _NO_TESTS_COLLECTED:
         session.exitstatus = 0
@@ -171,19 +228,17 @@ def print_report(root: Path) -> None:
     """Print what a run has, what it leaves out, and how to run that."""
     selection = read_selection(root)
     _print_files("Required files", selection.required)
-    _print_files("Files that the latest commits changed", selection.changed)
-    _print_files(f"Files in the slice of {read_commit_date(root)}", selection.sliced)
-    _print_files(f"Changed files left out, beyond the limit of {MAX_CHANGED_FILES}", selection.changed_but_left_out)
+    _print_files("Files for the latest changes", selection.changed)
 
     is_complete = _run_git(root, "rev-parse", "--is-shallow-repository") == ["false"]
     if not is_complete:
-        print("This checkout lacks some or all of its history, so changed files may be missing above.")
+        print("This checkout lacks some or all of its history, so the tests of changes may be missing above.")
 
     print(f"Files left out in all, of which `make test` still runs the fast unit tests: {len(selection.left_out)}")
     folders = Counter(Path(file).parts[1] for file in selection.left_out)
     for folder, count in folders.items():
         print(f"  {count} in tests/{folder}")
-    print("`make test-left-out` runs them, and `python3 tests/support/selection.py left-out` lists them.")
+    print("`make test-integration test-compatibility ARGS=--selection=left-out` runs them.")
 
 
 def main() -> None:

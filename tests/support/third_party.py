@@ -1,4 +1,4 @@
-"""Servers and clients of other projects that slow tests run. Each is installed once into `~/.cache/ensembles`."""
+"""Servers and clients of other projects that tests run. Each is installed once into `~/.cache/ensembles`."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ import sys
 import zipfile
 from pathlib import Path
 
-from support.environments import CACHE, provide_environment
+from support.environments import CACHE, install_packages, provide_environment, provide_old_environment
 
 RAY = "ray[data]==2.61.0"
 SPARK = "pyspark==4.3.0"
 MLFLOW = "mlflow==3.19.0"
 POLARS = "polars==2.2.0"
 SHAP = "shap==0.55.0"
+RAPIDOCR = "rapidocr-onnxruntime==1.4.4"
 AZURITE = "azurite@3.38.0"
 PERF_ANALYZER = "perf-analyzer==2.60.0"
 _GRPC_CLIENTS = Path(__file__).parents[1] / "integration" / "runtime" / "server" / "gateway" / "clients"
@@ -43,12 +44,31 @@ def provide_spark() -> Path:
 
 def provide_xgboost_2() -> Path:
     """Return the `bin` folder of an environment with the oldest supported XGBoost."""
-    return provide_environment("xgboost==2.0.3", "numpy==1.26.4", "pyarrow<21")  # it uses `np.NaN`
+    return provide_old_environment("xgboost==2.0.3", "numpy==1.26.4", "pyarrow<21")  # it uses `np.NaN`
 
 
 def provide_older_sklearn() -> Path:
     """Return a Python whose scikit-learn is older than that of this checkout."""
-    return provide_environment("scikit-learn==1.5.2") / "python"
+    return provide_old_environment("scikit-learn==1.5.2", "pandas<3") / "python"
+
+
+def provide_old_runtime() -> Path:
+    """Return the `bin` folder of an environment with the libraries of the `onnx` image of release 0.10.0."""
+    return provide_old_environment("xgboost-cpu==3.2.0")
+
+
+def provide_kserve() -> Path:
+    """Return a Python that has KServe's client, which needs older versions of pandas and protobuf."""
+    return provide_environment("kserve==0.21.0") / "python"
+
+
+def provide_ocr_models() -> Path:
+    """Return the folder with the models of RapidOCR. Its code requires a Python before 3.13."""
+    folder = CACHE / RAPIDOCR
+    if not folder.exists():
+        CACHE.mkdir(parents=True, exist_ok=True)
+        install_packages([RAPIDOCR], folder)
+    return folder / "rapidocr_onnxruntime" / "models"
 
 
 def provide_gcs() -> Path:

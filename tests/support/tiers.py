@@ -22,13 +22,16 @@ class Selection:
     """The tests that one pytest command runs."""
 
     paths: tuple[Path, ...]
+    ignored: tuple[Path, ...]
     expression: str
     """The argument of `-m`."""
     part: str
-    """The argument of `--selection`. Over a week, `selected` amounts to `all`."""
+    """The argument of `--selection`."""
 
     def collects(self, file: Path) -> bool:
         """Return whether the command reads this file."""
+        if not set(file.parents).isdisjoint(self.ignored):
+            return False
         is_in_folder = not set(file.parents).isdisjoint(self.paths)
         return file in self.paths or (is_in_folder and file.name.startswith("test_"))
 
@@ -52,38 +55,43 @@ def count_runs(selections: list[Selection], file: Path, marker_sets: list[frozen
     return [sum(selection.matches(markers | implied) for selection in collecting) for markers in marker_sets]
 
 
+@cache
 def read_selections(workflow: str) -> list[Selection]:
-    """Return the pytest commands that a workflow runs through make, directly or in `.ci/run`."""
+    """Return the pytest commands that a workflow runs: directly, through make, or in `.ci/run`."""
     jobs = yaml.safe_load((ROOT / ".github" / "workflows" / workflow).read_text())["jobs"]
     scripts = [script for job in jobs.values() for script in _list_scripts(job)]
     if any(".ci/run" in script for script in scripts):
-        scripts.append((ROOT / ".ci" / "run").read_text())
+        scripts.append(subprocess.check_output([ROOT / ".ci" / "run", "--dry-run"], text=True))
 
     commands = re.sub(r"#.*", "", "\n".join(scripts))
-    words = " ".join(re.findall(r"\bmake ([\w -]+)", commands)).split()
-    return read_make_selections(*(word for word in words if word.startswith("test")))
+    selections = _parse_commands(commands)
+    for arguments in re.findall(r"(?<!`)\bmake (.*\btest\b.*)", commands):
+        selections += read_make_selections(*shlex.split(arguments))
+    return selections
 
 
 def read_make_selections(*targets: str) -> list[Selection]:
     """Return the pytest commands of make targets."""
     environment = {"PATH": os.environ["PATH"]}  # without the variables of a calling make
     output = subprocess.check_output(["make", "--dry-run", *targets], cwd=ROOT, env=environment, text=True)
-    recipes = output.replace("\\\n", " ")
-    recipes = re.sub(r"^make .*", "", recipes, flags=re.MULTILINE)  # its variables may name pytest, but do not run it
+    return _parse_commands(output)
 
+
+def _parse_commands(script: str) -> list[Selection]:
     selections = []
-    for arguments in re.findall(r"/pytest (.*)", recipes):
+    for arguments in re.findall(r"/pytest (.*)", script):
         words = shlex.split(arguments)
         paths = tuple(ROOT / word for word in words if word.startswith("tests/"))
+        ignored = tuple(ROOT / folder for folder in re.findall(r"--ignore=(\S+)", arguments))
         expression = words[words.index("-m") + 1] if "-m" in words else ""
         option = re.search(r"--selection=(\S+)", arguments)
-        selections.append(Selection(paths, expression, option[1] if option else "all"))
+        selections.append(Selection(paths, ignored, expression, option[1] if option else "all"))
     return selections
 
 
 def _list_scripts(job: dict) -> list[str]:
     """Return the scripts of a job's steps, for each entry of its matrix."""
     scripts = [step.get("run", "") for step in job["steps"]]
-    for target in job.get("strategy", {}).get("matrix", {}).get("target", []):
-        scripts += [script.replace("${{ matrix.target }}", target) for script in scripts if "matrix" in script]
-    return scripts
+    parts = job.get("strategy", {}).get("matrix", {}).get("tests", [""])
+    expanded = [script.replace("${{ matrix.tests }}", part) for script in scripts for part in parts]
+    return list(dict.fromkeys(expanded))

@@ -11,10 +11,7 @@ runs:
   steps:
     - uses: actions/setup-python@v6
       with:
-        # The images have the first, and the last becomes the default.
-        python-version: |
-          3.11
-          3.14
+        python-version-file: .python-version
     - uses: actions/setup-go@v6
       with:
         go-version: "1.27"

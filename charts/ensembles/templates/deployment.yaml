@@ -103,6 +103,8 @@ spec:
             - name: ENSEMBLES_RUNTIME_IMAGE_CUDA12
               value: {{ include "ensembles.image" (dict "root" . "image" .Values.runtime.cuda12 "suffix" "-cuda12") }}
             {{- end }}
+            - name: ENSEMBLES_RUNTIME_VERSIONS
+              value: {{ .Values.runtime.versions | default list | toJson | quote }}
             - name: ENSEMBLES_MATCH_GPUS
               value: {{ hasKey .Values.runtime "matchGpus" | ternary .Values.runtime.matchGpus true | quote }}
             - name: ENSEMBLES_UPGRADE_RUNTIMES

@@ -14,6 +14,7 @@ from ensemble_operator.api.common_metadata import EnsembleDefaults
 from ensemble_operator.inventory.slices import DriverSchema
 from ensemble_operator.manifests.settings import NetworkPeers
 from ensemble_runtime.config.capacity.gpu_support import BUILDS, CudaBuild
+from ensemble_runtime.config.member import Pin
 from ensemble_runtime.errors import EnsembleError
 
 PREFIX = "ENSEMBLES_"
@@ -65,6 +66,13 @@ class Settings(BaseModel):
     runtime_image_full: Image = Field(description="Image of the runtime with torch, for all other ensembles.")
     runtime_image_cuda12: str = Field(
         "", max_length=1024, description="Image of the runtime for GPUs and drivers that need CUDA 12. Optional."
+    )
+    runtime_versions: Json[tuple[Pin, ...]] | None = Field(
+        None,
+        description=(
+            'The versions in these images, in JSON, e.g. ["python==3.14"]. An ensemble whose pickles need others '
+            "keeps its image."
+        ),
     )
     upgrade_runtimes: bool = Field(False, description="Restart the ensembles that run other images than these.")
     max_runtime_upgrades: int = Field(2, ge=1, le=1000, description="Maximum number of such restarts at a time.")

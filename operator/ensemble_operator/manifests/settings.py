@@ -93,6 +93,8 @@ class PodSettings:
     runtime_release: int = CURRENT_RELEASE
     """The release of the runtime in the pod's image. See `api.runtime_releases`."""
     defaults: EnsembleDefaults = field(default_factory=EnsembleDefaults)
+    image_versions: tuple[str, ...] = ()
+    """The pins of the default images, as far as the administrator has listed them."""
 
     def image(self, ensemble: InferenceEnsemble, devices: Sequence[Device]) -> str:
         """Return the ensemble's own image, or else the smallest one that can serve the members on these devices."""

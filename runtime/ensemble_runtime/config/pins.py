@@ -26,8 +26,9 @@ _UNSTABLE_PICKLES = {
     "imbalanced-learn",
 }
 """The libraries whose pickled objects are valid only in the version that saved them."""
-_TIED_TO_PYTHON = {CLOUDPICKLE, "autogluon-tabular"}
-"""The libraries whose files are valid only in the minor version of Python that saved them."""
+_TIED_TO_PYTHON = {CLOUDPICKLE, "autogluon-tabular", "dill"}
+"""The libraries whose files are valid only in the minor version of Python that saved them. Without one of them, a
+pin of Python only records the version, for an image or an environment with the versions of training."""
 IMAGE_REMEDY = "build an image with the versions of training: ensemblectl push --build-image"
 
 

@@ -1,4 +1,4 @@
-"""Fixtures that provide a cluster of real nodes with the chart installed. `make test-e2e` runs these tests.
+"""Fixtures that provide a cluster of real nodes with the chart installed.
 
 - `machines` (package): three nodes with two simulated GPUs each, Services, DNS and the project's images. `.plane` is
   the control plane. `.nodes["node-2"]` has `kill()`, `start()` and `break_gpus(uuid)`, `.add()` adds a node, and
@@ -53,7 +53,7 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     if KUBECONFIG in os.environ:
         pytest.skip(f"breaks nodes, or says what is on them: not in the cluster that {KUBECONFIG} names")
     if not enclosure.inside():
-        why = enclosure.missing() or "real nodes start only in an enclosure: make test-e2e"
+        why = enclosure.missing() or "real nodes start only in an enclosure: make test-integration"
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(why)
     programs = binaries.provide(enclosure.PROGRAMS, print)
     with Machines(programs, enclosure.archives(), tmp_path_factory.mktemp("machines") / "bed", count=3) as bed:
@@ -116,6 +116,14 @@ def pair(machines: Machines, cluster: Cluster) -> Iterator[Served]:
     assert {pod["spec"]["nodeName"] for pod in ensemble.pods()} == {"node-2", "node-3"}
     yield ensemble
     ensemble.delete()
+
+
+@pytest.fixture(scope="module")
+def custom_code(cluster: Cluster) -> Iterator[None]:
+    """Let every namespace run saved code."""
+    cluster.chart.install(flags=["--set", "allowCustomCode=true"])
+    yield
+    cluster.chart.install()
 
 
 @pytest.fixture

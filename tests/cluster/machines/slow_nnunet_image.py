@@ -1,6 +1,6 @@
 """The nnU-Net example on a real node, in an image with the extra. The volumes are synthetic.
 
-The file name keeps this test out of collection, because the image has 7.8 GB. `make test-full-image` runs it.
+The file name keeps this test out of collection, because the image has 7.8 GB. The nightly workflow runs it.
 """
 
 from __future__ import annotations

@@ -26,13 +26,6 @@ from support.testbed.pushed import Pushed, Release
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400), pytest.mark.usefixtures("custom_code")]
 
 
-@pytest.fixture(scope="module")
-def custom_code(cluster: Cluster) -> Iterator[None]:
-    cluster.chart.install(flags=["--set", "allowCustomCode=true"])
-    yield
-    cluster.chart.install()
-
-
 @pytest.fixture
 def repository(machines: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """A repository for images, from which the nodes pull."""

@@ -10,12 +10,13 @@ from support.testbed import images
 from support.testbed.client import Manifest
 from support.testbed.machines import Machines
 from support.testbed.processes import wait_for
+from support.testbed.pythons import IMAGE_PYTHON
 
 pytestmark = pytest.mark.timeout(600)
 LOOK = """
 import importlib.util, json, os, sys
 found = {name: importlib.util.find_spec(name) is not None for name in sys.argv[1:]}
-print(json.dumps({"uid": os.getuid(), "python": sys.version_info[:2], "found": found}))
+print(json.dumps({"uid": os.getuid(), "python": "%d.%d" % sys.version_info[:2], "found": found}))
 """
 PACKAGES = ("ensemble_runtime", "kopf", "kubernetes", "scipy", "onnxruntime", "s3fs", "torch", "pip", "setuptools")
 
@@ -62,7 +63,7 @@ def test_an_image_holds_what_it_needs_and_no_more(machines: Machines, room: str,
     code, said = ended(machines, room, "look", image, ["python", "-c", LOOK, *PACKAGES])
     assert code == 0, said
     seen = json.loads(said)
-    assert seen["uid"] == 65532 and seen["python"] == [3, 11]
+    assert seen["uid"] == 65532 and seen["python"] == IMAGE_PYTHON
     assert {name for name, there in seen["found"].items() if there} == held
 
 

@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 
+from support.diabetes_project import RECORDS, save_diabetes
+from support.environments import UV, locate_packages
+from support.main_job import Workspace, run
 from support.releases import PREVIOUS_RELEASE, PREVIOUS_VERSION, extract_release, read_upgrade_command
+from support.stores import RunningStore
 from support.testbed import enclosure, images
 from support.testbed.cluster import OPERATORS, Cluster
 from support.testbed.machines import Machines
 from support.testbed.operating import is_ready
 from support.testbed.processes import wait_for
+from support.testbed.pushed import Pushed, Release
+from support.testbed.pythons import OLDEST_PYTHON
 from support.testbed.release_images import replace_project
 from support.testbed.served import READY_SECONDS, Served
+from support.third_party import provide_old_runtime
 from support.wheels import build_wheel
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -30,11 +38,12 @@ def previous_revision(machines: Machines, cluster: Cluster, tmp_path: Path) -> I
     """Install the previous release with its default tags, and return the number of that Helm revision."""
     source = extract_release(PREVIOUS_RELEASE, tmp_path / "previous")
     wheel = build_wheel(tmp_path, source)
-    _, operator, runtime = enclosure.archives()[:3]
+    operator = enclosure.archives()[1]
+    runtime = images.provide_derived(images.OLDEST_RUNTIME)
     archive = tmp_path / "image.tar"
     replace_project(operator, wheel, f"{OPERATOR}:{OLD}", archive)
     machines.nodes["node-1"].load(archive)
-    replace_project(runtime, wheel, f"{RUNTIME}:{OLD}-onnx", archive)
+    replace_project(runtime, wheel, f"{RUNTIME}:{OLD}-onnx", archive, OLDEST_PYTHON)
     for node in machines.nodes.values():
         node.load(archive)
         node.tag(images.RUNTIME, f"{RUNTIME}:{NEW}-onnx")
@@ -42,9 +51,8 @@ def previous_revision(machines: Machines, cluster: Cluster, tmp_path: Path) -> I
         node.tag(images.OPERATOR, f"{RUNTIME}:broken")  # it has the runtime, but cannot load the models
     archive.unlink()
     chart = str(source / "charts" / "ensembles")
-    output = cluster.chart.helm(
-        "upgrade", cluster.chart.release, chart, "--set-string", f"nodeSelector.{OPERATORS}=yes", *WAIT
-    )
+    values = ["--set-string", f"nodeSelector.{OPERATORS}=yes", "--set", "allowCustomCode=true"]
+    output = cluster.chart.helm("upgrade", cluster.chart.release, chart, *values, *WAIT)
     yield output.partition("REVISION: ")[2].split()[0]
     cluster.chart.install()
 
@@ -146,3 +154,50 @@ def test_upgrade_and_rollback_fail_no_request(
 
     print(load.summary())
     assert not load.failures, load.summary()
+
+
+def install_previous_release(folder: Path) -> Path:
+    """Return its `ensemblectl`, in an environment like its image. `previous_revision` has built the wheel."""
+    libraries = provide_old_runtime()
+    environment = folder / "venv"
+    run(libraries / "python", "-m", "venv", "--without-pip", environment)
+    run(UV, "pip", "install", "--no-deps", "--offline", "--no-cache", "--python", environment, *folder.glob("*.whl"))
+    (site_packages,) = environment.glob("lib/*/site-packages")
+    (site_packages / "cached.pth").write_text(str(locate_packages(libraries)))
+    return environment / "bin" / "ensemblectl"
+
+
+@pytest.mark.usefixtures("previous_revision")
+def test_folder_of_an_older_python_keeps_its_image_until_it_is_saved_again(
+    machines: Machines, cluster: Cluster, room: str, bucket: RunningStore, tmp_path: Path
+) -> None:
+    project = tmp_path / "project"
+    project.mkdir()
+    saved, is_correct = save_diabetes(Workspace(install_previous_release(tmp_path), project))
+
+    with Pushed(cluster, room, "diabetes", saved) as ensemble:
+        old = Release(ensemble.push(bucket), is_correct)
+        ensemble.deploy(old, RECORDS)
+
+        def read_runtime() -> dict[str, object]:
+            return ensemble.space.status("diabetes")["runtime"]
+
+        with ensemble.send_load(RECORDS, [old]) as load:
+            cluster.chart.helm(*read_upgrade_command(), *WAIT)
+            wait_for(lambda: read_runtime()["state"] == "Outdated", "the new operator's status", 180)
+            command = ["ensemblectl", "upgrade", "diabetes"]
+            upgrade = subprocess.run(command, env=machines.environment(room), capture_output=True, text=True)
+            load.more(4)
+
+        assert upgrade.returncode == 76, upgrade.stderr
+        assert f"python=={OLDEST_PYTHON}" in upgrade.stdout and "--build-image" in upgrade.stdout
+        assert read_runtime()["images"] == [f"{RUNTIME}:{OLD}-onnx"]
+
+        retrained = tmp_path / "retrained"
+        retrained.mkdir()
+        saved, is_correct = save_diabetes(Workspace(Path(sys.executable).with_name("ensemblectl"), retrained))
+        new = Release(Pushed(cluster, room, "diabetes", saved).push(bucket), is_correct)
+        with ensemble.send_load(RECORDS, [old, new]):
+            ensemble.deploy(new, RECORDS)
+
+        assert read_runtime() == {"state": "Current", "images": [f"{RUNTIME}:{NEW}-onnx"]}

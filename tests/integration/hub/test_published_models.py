@@ -1,4 +1,4 @@
-"""End-to-end tests with published Hugging Face models; `make test-hub` runs them."""
+"""End-to-end tests with published Hugging Face models; the nightly workflow runs them."""
 
 from __future__ import annotations
 

@@ -18,6 +18,9 @@ from http.client import HTTPResponse
 from pathlib import Path
 from urllib.parse import unquote, urljoin, urlsplit
 
+from support.testbed.pythons import IMAGE_PYTHON
+
+_PYTHON_TAG = f"cp{IMAGE_PYTHON.replace('.', '')}"
 REQUIREMENTS = Path(__file__).parents[3] / "requirements"
 PROVIDER = "onnxruntime/capi/libonnxruntime_providers_cuda.so"
 _FATBIN = struct.pack("<IHH", 0xBA55ED50, 1, 16)
@@ -83,14 +86,14 @@ def read_pins(lock: str) -> dict[str, str]:
 
 
 def open_wheel(lock: str, package: str) -> zipfile.ZipFile:
-    """Open the wheel that an image installs from a lock file, for Python 3.11 on x86-64."""
+    """Open the wheel that an image installs from a lock file, on x86-64."""
     hashes = re.findall(r"sha256:(\w+)", (REQUIREMENTS / f"{lock}.lock").read_text())
     page_url = f"{read_index_url().rstrip('/')}/{package}/"
     with _get(page_url, {"Accept": "text/html"}) as response:  # not every mirror serves the JSON form
         page = response.read().decode()
 
     for link, digest in re.findall(r'href="([^"]+)#sha256=(\w+)"', page):
-        is_for_images = re.search(r"-(cp311|py3)-[^/]*linux[^/]*x86_64", link) is not None
+        is_for_images = re.search(rf"-({_PYTHON_TAG}-{_PYTHON_TAG}|py3-none)-[^/]*linux[^/]*x86_64", link) is not None
         if is_for_images and digest in hashes:
             wheel = _RemoteFile(urljoin(page_url, html.unescape(link)))
             return zipfile.ZipFile(io.BufferedReader(wheel, 2**23))

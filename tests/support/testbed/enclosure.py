@@ -21,7 +21,7 @@ from typing import NoReturn
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from support.testbed import binaries, images
+from support.testbed import binaries, images, pythons
 from support.testbed.packages import IS_DEMO
 
 MARK = "ENSEMBLES_ENCLOSED"
@@ -39,7 +39,6 @@ PACKAGES = {
     "unshare": "util-linux",
 }
 CNI = Path("/usr/lib/cni")
-ROOT = Path(__file__).parents[3]
 
 
 def inside() -> bool:
@@ -62,7 +61,12 @@ def lacking() -> list[str]:
     programs = binaries.missing(PROGRAMS)
     if programs and IS_DEMO:
         programs = f"install micromamba on x86-64, or {programs}"
-    return ([f"apt-get install {' '.join(sorted(absent))}"] if absent else []) + ([programs] if programs else [])
+    lines = [f"apt-get install {' '.join(sorted(absent))}"] if absent else []
+    if programs:
+        lines.append(programs)
+    if not pythons.has_python_installer():
+        lines.append("install micromamba or uv, which provide the images' Python")
+    return lines
 
 
 def missing() -> str | None:
@@ -79,17 +83,6 @@ def check() -> int:
         print("this machine cannot bring real nodes up yet:", *(f"  {line}" for line in found), sep="\n")
         print("any cluster will do instead: see docs/lifecycle/cluster/install.md")
     return len(found[:1])
-
-
-def announce() -> int:
-    """Print what will be built before the tests run, and which tests cannot run here."""
-    for line in lacking():
-        print(f"tests on real nodes are left out: {line}")
-    if not (ROOT / ".venv").exists():
-        print("a virtual environment with the tools, torch among them, is made once: about 3 minutes")
-    if to_build := binaries.unbuilt(PROGRAMS):
-        print(to_build)
-    return 0
 
 
 def provide() -> list[Path]:
@@ -128,8 +121,6 @@ def main(arguments: list[str]) -> int:
         return _supervise(arguments[1:])
     if arguments[0] == "--check":
         return check()
-    if arguments[0] == "--announce":
-        return announce()
     if why := missing():
         print(f"no real nodes here: {why}", file=sys.stderr, flush=True)
         return (

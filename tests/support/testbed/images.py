@@ -1,6 +1,6 @@
 """Images for the machines, built without a container engine's daemon and without a registry.
 
-The base image comes from debootstrap, the project's from its own Dockerfiles; their layers stay for the next time.
+The base images come from debootstrap and conda-forge, and the project's from its Dockerfiles, whose layers stay cached.
 Archives are cached by what is in them, so that nodes load the same file again.
 """
 
@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+
+from support.testbed.pythons import IMAGE_PYTHON, OLDEST_PYTHON, provide_standalone_python
 
 REPOSITORY = Path(__file__).parents[3]
 BASE = "localhost/debian:bookworm-slim"
@@ -52,17 +54,32 @@ class Image:
     Attributes:
         name: Its full name, which is how pods ask for it.
         dockerfile: From the root of the repository.
-        arguments: Build arguments beside the base image.
+        arguments: Its build arguments.
     """
 
     name: str
     dockerfile: str
     arguments: Mapping[str, str] = field(default_factory=dict)
 
+    @property
+    def python(self) -> str:
+        return self.arguments.get("PYTHON", IMAGE_PYTHON)
+
+    @property
+    def base(self) -> str:
+        return self.arguments.get("BASE", name_python_base(self.python))
+
+
+def name_python_base(version: str) -> str:
+    """Return the name of the stand-in for Docker Hub's image `python`."""
+    return f"localhost/python:{version}-slim"
+
 
 FULL = Image("localhost/ensemble-runtime:test-full", "runtime/Dockerfile", {"VARIANT": "full"})
 """With torch and CUDA: 6.4 GB, some ten minutes; for the slow targets."""
 PROJECT = (Image(OPERATOR, "operator/Dockerfile"), Image(RUNTIME, "runtime/Dockerfile", {"VARIANT": "onnx"}))
+OLDEST_RUNTIME = Image(f"{RUNTIME}-py{OLDEST_PYTHON}", "runtime/Dockerfile", {"PYTHON": OLDEST_PYTHON})
+"""As from `make images PYTHON=3.11`."""
 
 
 def with_extra(extra: str, *packages: str) -> Image:
@@ -72,7 +89,7 @@ def with_extra(extra: str, *packages: str) -> Image:
 
 
 def provide_derived(image: Image) -> Path:
-    """Return the archive of a result of `with_extra`, for `Node.load`. List the image in `support.downloads`.
+    """Return the archive of an image besides `PROJECT`, for `Node.load`. List the image in `support.downloads`.
 
     Raises:
         ImageError: A tool failed.
@@ -80,21 +97,15 @@ def provide_derived(image: Image) -> Path:
     return provide((*PROJECT, image), print)[-1]
 
 
-def provide_python_base(name: str, prefix: Path) -> None:
-    """Build a stand-in for Docker Hub's image `python` from the folder of a relocatable interpreter.
+def provide_python_base(version: str) -> None:
+    """Build the image that `name_python_base` names.
 
     Raises:
         ImageError: A tool failed.
     """
-    if _identity(name):
-        return
-    if not _identity(BASE):
-        provide((), print)
-    container = _run("buildah", "from", "--pull-never", BASE).strip()
-    _run("buildah", "copy", container, str(prefix), "/opt/python")
-    search_path = "PATH=/usr/sbin:/usr/bin:/sbin:/bin:/opt/python/bin"
-    _run("buildah", "config", "--env", search_path, "--env", "SSL_CERT_FILE=/etc/machine.crt", container)
-    _run("buildah", "commit", "--rm", container, name)
+    with _building():
+        if not _identity(name_python_base(version)):
+            _build_python_base(version)
 
 
 def provide(images: tuple[Image, ...], say: Callable[[str], None]) -> list[Path]:
@@ -130,10 +141,10 @@ def _building() -> Iterator[None]:
 
 
 def _built(images: tuple[Image, ...], say: Callable[[str], None]) -> None:
-    if not _identity(BASE):
-        say("building the base image (once, half a minute) ...")
-        _base()
     for i, image in enumerate(images, start=1):
+        if not _identity(image.base):
+            say(f"building {image.base} (once, about a minute) ...")
+            _build_python_base(image.python)
         stamp, sources = _cache() / f"{_to_file_name(image.name)}.stamp", _hash_sources(image)
         if stamp.exists() and stamp.read_text() == f"{sources} {_identity(image.name)}":
             continue  # buildah takes 20 seconds to find that all layers are cached
@@ -147,8 +158,7 @@ def _built(images: tuple[Image, ...], say: Callable[[str], None]) -> None:
 def _hash_sources(image: Image) -> str:
     """Hash the build arguments, the base image, and the paths that .dockerignore admits."""
     rules = (REPOSITORY / ".dockerignore").read_text()
-    base = image.arguments.get("BASE", BASE)
-    digest = hashlib.sha256(repr((image, _identity(base), rules)).encode())
+    digest = hashlib.sha256(repr((image, _identity(image.base), rules)).encode())
     for path in list_sources(REPOSITORY, rules):
         digest.update(repr((str(path), (REPOSITORY / path).read_bytes())).encode())
     return digest.hexdigest()
@@ -196,8 +206,21 @@ def _base() -> None:
         _run("buildah", "commit", "--rm", container, BASE)
 
 
+def _build_python_base(version: str) -> None:
+    if not _identity(BASE):
+        _base()
+    prefix = provide_standalone_python(version).resolve().parents[1]
+    container = _run("buildah", "from", "--pull-never", BASE).strip()
+    _run("buildah", "copy", container, str(prefix), "/opt/python")
+    # The interpreter's own paths of certificates and time zones lead to the folder in which it was installed.
+    variables = ("SSL_CERT_FILE=/etc/machine.crt", "PYTHONTZPATH=/usr/share/zoneinfo")
+    for variable in ("PATH=/usr/sbin:/usr/bin:/sbin:/bin:/opt/python/bin", *variables):
+        _run("buildah", "config", "--env", variable, container)
+    _run("buildah", "commit", "--rm", container, name_python_base(version))
+
+
 def _build(image: Image) -> None:
-    arguments = {"BASE": BASE, **image.arguments}
+    arguments = {"BASE": image.base, **image.arguments}
     options = [part for key, value in arguments.items() for part in ("--build-arg", f"{key}={value}")]
     file = REPOSITORY / image.dockerfile
     command = ["buildah", "bud", "--isolation", "chroot", "--pull-never", "--layers", *options, "--label", LABEL]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import runpy
 import tomllib
 from typing import Any
 
@@ -94,9 +95,17 @@ def test_python_script_exists(command: Command) -> None:
 @pytest.mark.parametrize("command", of("make"))
 def test_make_target_exists(command: Command) -> None:
     targets = re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    words = [word.replace("NAME=", "bench-") for word in command.words]
-    words = [word for word in words if "=" not in word]
+    words = [word for word in command.words if "=" not in word]
     assert set(words[1:]) <= set(targets)
+
+
+def test_named_benchmarks_exist() -> None:
+    benchmarks = runpy.run_path(str(ROOT / "benchmarks" / "__main__.py"))["BENCHMARKS"]
+    named = {name for page in PAGES for name in re.findall(r"make bench NAME=([a-z-]+)", page.read_text())}
+    assert named and named <= benchmarks.keys()
+    for benchmark in benchmarks.values():
+        for module in benchmark.modules:
+            assert (ROOT / "benchmarks" / f"{module.replace('.', '/')}.py").is_file()
 
 
 def test_nothing_installs_the_project_by_its_name() -> None:

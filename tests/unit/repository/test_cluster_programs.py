@@ -40,23 +40,12 @@ def test_check_lists_all_missing_requirements(tmp_path) -> None:
     assert all(line in checked.stdout for line in wanted)
 
 
-def test_announce_reports_pending_builds_and_duration(monkeypatch, tmp_path, capsys) -> None:
+def test_pending_builds_are_reported_with_their_duration(monkeypatch, tmp_path) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.delenv("KUBEBUILDER_ASSETS", raising=False)
     monkeypatch.setenv("ENSEMBLES_BUILD_ALL", "true")
-    monkeypatch.setattr(enclosure, "ROOT", tmp_path)
-    monkeypatch.setattr(enclosure, "lacking", lambda: ["apt-get install buildah"])
-    assert enclosure.main(["--announce"]) == 0
-    nodes, environment, programs = capsys.readouterr().out.splitlines()
-    assert nodes == "tests on real nodes are left out: apt-get install buildah"
-    assert "about 3 minutes" in environment
+    programs = binaries.unbuilt(enclosure.PROGRAMS)
     assert programs.startswith(f"{len(enclosure.PROGRAMS)} programs") and "minutes" in programs
-
-    (tmp_path / ".venv").mkdir()
-    monkeypatch.setattr(enclosure, "lacking", list)
-    monkeypatch.setattr(binaries, "unbuilt", lambda _: "")
-    assert enclosure.main(["--announce"]) == 0
-    assert not capsys.readouterr().out, "with everything there, nothing is to be said"
 
 
 def test_demo_compiles_no_program_where_packages_exist(monkeypatch) -> None:

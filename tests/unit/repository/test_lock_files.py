@@ -6,10 +6,12 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import yaml
 from packaging.utils import canonicalize_name
 
 from support.doc_examples import ROOT
 from support.installations import PROJECT, list_requirements
+from support.testbed.pythons import IMAGE_PYTHON, OLDEST_PYTHON
 
 WITH_MIRRORS = ROOT / "operator/ensemblectl/cluster/push/images/data/with-mirrors.sh"
 
@@ -27,13 +29,19 @@ def pins(name: str) -> dict[str, str]:
         ("runtime-onnx", ["runtime", "s3", "grpc", "otel"]),
         ("runtime-full", ["gpu", "s3", "grpc", "otel", "torch-extras"]),
         ("runtime-cuda12", ["gpu-cuda12", "s3", "grpc", "otel", "torch-extras"]),
+        ("runtime-onnx-py3.11", ["runtime", "s3", "grpc", "otel", "tokenizers"]),
+        ("runtime-full-py3.11", ["gpu", "s3", "grpc", "otel", "torch-extras"]),
+        ("runtime-cuda12-py3.11", ["gpu-cuda12", "s3", "grpc", "otel", "torch-extras"]),
         ("demo", ["demo"]),
         ("dev", ["dev"]),
     ],
 )
 def test_lock_file_satisfies_requirements(lock: str, extras: list[str]) -> None:
     found = pins(lock)
+    python = OLDEST_PYTHON if lock.endswith(OLDEST_PYTHON) else IMAGE_PYTHON
     for requirement in list_requirements(extras):
+        if requirement.marker and not requirement.marker.evaluate({"python_version": python}):
+            continue
         name = canonicalize_name(requirement.name)
         assert name in found, f"{name} is not in {lock}.lock: run `make lock`"
         assert requirement.specifier.contains(found[name]), f"{lock}.lock: run `make lock`"
@@ -53,6 +61,25 @@ def test_lock_file_satisfies_requirements(lock: str, extras: list[str]) -> None:
 )
 def test_lock_files_exclude_unneeded_packages(lock: str, absent: str) -> None:
     assert absent not in pins(lock)
+
+
+@pytest.mark.parametrize("lock", ["operator", "runtime-onnx", "runtime-full"])
+def test_images_have_the_libraries_of_the_tests(lock: str) -> None:
+    tested = pins("dev")  # of several versions, this has the last, which is that for the newest Python
+    differing = {name for name, version in pins(lock).items() if tested.get(name, version) != version}
+    assert not differing, "run `make lock`"
+
+
+def test_dockerfiles_and_chart_name_the_versions_of_the_images() -> None:
+    for file in ("operator/Dockerfile", "runtime/Dockerfile"):
+        assert f"\nARG PYTHON={IMAGE_PYTHON}\n" in (ROOT / file).read_text(), "run `make lock`"
+    locked = pins("runtime-onnx")
+    values = yaml.safe_load((ROOT / "charts/ensembles/values.yaml").read_text())
+    assert values["runtime"]["versions"] == [
+        f"python=={IMAGE_PYTHON}",
+        f"scikit-learn=={locked['scikit-learn']}",
+        f"xgboost=={locked['xgboost-cpu']}",
+    ]
 
 
 def test_only_the_images_substitute_the_cpu_build_of_xgboost() -> None:
@@ -88,17 +115,20 @@ def test_pip_does_not_resolve_a_lock_file_again(file: str) -> None:
     assert [command for command in pip_commands if "--no-deps" not in command] == []
 
 
-def test_full_image_with_torch_index_lacks_only_gpu_packages(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("python", "lock"), [(IMAGE_PYTHON, "runtime-full"), (OLDEST_PYTHON, "runtime-full-py3.11")])
+def test_full_image_with_torch_index_lacks_only_gpu_packages(tmp_path: Path, python: str, lock: str) -> None:
     """Runs the Dockerfile's installation step, with a pip that prints what it would install."""
     dockerfile = (ROOT / "runtime" / "Dockerfile").read_text().replace("\\\n", "")
     (step,) = re.findall(r"^RUN (?:--mount=\S+ +)*(.*TORCH_INDEX.*)", dockerfile, re.MULTILINE)
     (tmp_path / "requirements").symlink_to(ROOT / "requirements")
     variables = {"VARIANT": "full", "TORCH_INDEX": "https://example.com/cpu", "INSTALL": "cat", "PATH": os.defpath}
+    variables["PYTHON"] = python
 
     script = step.replace("/opt/builder/bin/pip", "echo").replace("/src/with-mirrors.sh", str(WITH_MIRRORS))
     output = subprocess.check_output(["sh", "-c", script], cwd=tmp_path, env=variables, text=True)
 
-    locked = pins("runtime-full")
+    locked = pins(lock)
+    assert f"numpy=={locked['numpy']} " in output
     assert (
         f"torch=={locked['torch']} torchvision=={locked['torchvision']} --index-url https://example.com/cpu\n" in output
     )

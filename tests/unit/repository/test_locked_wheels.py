@@ -16,10 +16,10 @@ from support.gpu import wheels
 
 pytestmark = pytest.mark.lengthy
 
-LOCKED_WHEEL = "/files/demo-1.0-cp311-cp311-manylinux_2_28_x86_64.whl"
+LOCKED_WHEEL = "/files/demo-1.0-cp314-cp314-manylinux_2_28_x86_64.whl"
 PAGE = f"""
-<a href="/files/demo-0.9-cp311-cp311-manylinux_2_28_x86_64.whl#sha256=aa">another version</a>
-<a href="/files/demo-1.0-cp311-cp311-win_amd64.whl#sha256=bb">another platform</a>
+<a href="/files/demo-0.9-cp314-cp314-manylinux_2_28_x86_64.whl#sha256=aa">another version</a>
+<a href="/files/demo-1.0-cp314-cp314-win_amd64.whl#sha256=bb">another platform</a>
 <a href="../..{LOCKED_WHEEL}#sha256=cc">the wheel of the images</a>
 """
 

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from support.testbed.pythons import IMAGE_PYTHON
+
 ROOT = Path(__file__).parents[3]
 CHART = ROOT / "charts" / "ensembles"
 REGISTRY = "registry.example.com/ml"
@@ -33,7 +35,7 @@ def test_each_image_of_the_chart_is_built_and_then_pushed(tmp_path: Path) -> Non
     for variant, image in values["runtime"].items():
         if isinstance(image, dict) and "repository" in image:
             name = f"{image['repository']}:{version}-{variant}"
-            options[name] = f"--file runtime/Dockerfile --build-arg VARIANT={variant}"
+            options[name] = f"--file runtime/Dockerfile --build-arg PYTHON={IMAGE_PYTHON} --build-arg VARIANT={variant}"
 
     expected = []
     for name, arguments in options.items():
@@ -45,6 +47,18 @@ def test_variants_select_the_runtime_images(tmp_path: Path) -> None:
     exit_code, calls = run_make_images(tmp_path, f"REGISTRY={REGISTRY}", "VARIANTS=onnx")
     assert exit_code == 0
     assert re.findall(r"VARIANT=(\w+)", "\n".join(calls)) == ["onnx"]
+
+
+def test_runtime_images_with_the_oldest_python_have_tags_of_their_own(tmp_path: Path) -> None:
+    """A shared tag would give the pods of one Python the image of the other."""
+    exit_code, (build, push) = run_make_images(tmp_path, f"REGISTRY={REGISTRY}", "VARIANTS=onnx", "PYTHON=3.11")
+    assert exit_code == 0
+    assert "--build-arg PYTHON=3.11 " in build
+    assert push.endswith("-onnx-py3.11")
+
+
+def test_python_without_lock_files_is_rejected(tmp_path: Path) -> None:
+    assert run_make_images(tmp_path, f"REGISTRY={REGISTRY}", "PYTHON=3.12") == (2, [])
 
 
 def test_failed_build_is_an_error_and_is_not_pushed(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""A CI run has the required files, the latest changes and a slice, and a week of slices covers every file."""
+"""A CI run has the required files, and within its budget the tests of the packages that the latest commits changed."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import os
 import re
 import subprocess
 import sys
-from collections import Counter
 from datetime import date, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,12 +13,15 @@ from types import SimpleNamespace
 import pytest
 
 from support import seeds, selection
+from support.affected_tests import read_modules
 from support.selection import (
+    BASE_VARIABLE,
+    BUDGET_SECONDS,
     LATEST_COMMITS,
-    MAX_CHANGED_FILES,
     REQUIRED,
     ROOT,
-    read_changed_paths,
+    estimate_seconds,
+    read_changes,
     read_commit_date,
     read_selection,
     read_test_files,
@@ -28,7 +30,7 @@ from support.selection import (
 
 DAY = date(2027, 1, 4)
 PASSING = "def test_passes(): pass\n"
-FILES = [f"tests/integration/test_{index}.py" for index in range(40)]
+FILES = [f"tests/integration/test_{index}.py" for index in range(200)]
 
 
 @pytest.fixture(scope="module")
@@ -40,22 +42,18 @@ def list_week(first: date) -> list[date]:
     return [first + timedelta(days) for days in range(7)]
 
 
-@pytest.mark.parametrize("first", list_week(date(2027, 12, 27)), ids=str)
-def test_any_week_covers_every_file_while_files_are_added(sources: dict[str, str], first: date) -> None:
-    growing = dict(sources)
-    runs = Counter[str]()
-    for day in list_week(first):
-        growing = {f"tests/cluster/test_added_on_{day}.py": PASSING} | growing
-        selected = select_files(growing, [], day)
-        runs.update(selected.sliced)
+@pytest.fixture(scope="module")
+def modules() -> dict[str, str]:
+    return read_modules(ROOT)
 
-    files = {path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")}
-    rotating = {file for file in files if not file.startswith("tests/gpu/")} - set(selected.required)
-    assert {runs[file] for file in rotating} == {1}
+
+@pytest.fixture(autouse=True)
+def _forget_base(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(BASE_VARIABLE, raising=False)
 
 
 def test_required_files_exist_and_prove_the_readme(sources: dict[str, str]) -> None:
-    required = select_files(sources, [], DAY).required
+    required = select_files(sources, {}, []).required
 
     for prefix in REQUIRED:
         assert any(file.startswith(prefix) for file in required), prefix
@@ -66,18 +64,44 @@ def test_required_files_exist_and_prove_the_readme(sources: dict[str, str]) -> N
         assert any(f'readme("{link}")' in sources[file] for file in required), link
 
 
-def test_only_the_most_recent_of_many_changes_are_added() -> None:
-    sources = dict.fromkeys(FILES, PASSING)
-    unchanged = select_files(sources, [], DAY)
-    newest_first = FILES[::-1]
+def test_own_tests_precede_those_of_importers_and_others_are_left_out() -> None:
+    modules = {
+        "runtime/ensemble_runtime/data/tables/parsing.py": "",
+        "runtime/ensemble_runtime/models/members/loader.py": "from ensemble_runtime.data.tables import parsing",
+        "operator/ensemblectl/saving/api.py": "from ensemble_runtime.models.members.loader import (\n    load,\n)",
+        "operator/ensemblectl/cli/main.py": "",
+    }
+    expected = [
+        "tests/integration/runtime/data/tables/test_parsing.py",
+        "tests/integration/runtime/data/tables/test_other.py",
+        "tests/integration/runtime/models/members/test_members.py",
+        "tests/integration/toolkit/saving/test_save.py",
+    ]
+    unrelated = ["tests/integration/runtime/data/storage/test_cache.py", "tests/integration/toolkit/cli/test_cli.py"]
+    sources = dict.fromkeys(sorted(expected + unrelated), PASSING)
 
-    selected = select_files(sources, newest_first, DAY)
+    selected = select_files(sources, modules, [["runtime/ensemble_runtime/data/tables/parsing.py"]])
 
-    outside_slice = [file for file in newest_first if file not in unchanged.sliced]
-    assert selected.sliced == unchanged.sliced
-    assert selected.changed == outside_slice[:MAX_CHANGED_FILES]
-    assert selected.changed_but_left_out == outside_slice[MAX_CHANGED_FILES:] != []
-    assert set(selected.left_out) == set(selected.changed_but_left_out)
+    assert (selected.changed, selected.left_out) == (expected, unrelated)
+
+
+@pytest.mark.lengthy
+def test_change_of_every_package_stays_within_the_budget(sources: dict[str, str], modules: dict[str, str]) -> None:
+    changed = select_files(sources, modules, [list(modules)]).changed
+
+    assert 0.9 * BUDGET_SECONDS < sum(estimate_seconds(file, sources[file]) for file in changed) <= BUDGET_SECONDS
+    for folder in ("/operator/", "/runtime/", "/toolkit/"):
+        assert any(folder in file for file in changed), folder
+
+
+@pytest.mark.lengthy
+def test_latest_commit_keeps_its_share_after_a_wide_change(sources: dict[str, str], modules: dict[str, str]) -> None:
+    latest = ["runtime/ensemble_runtime/data/storage/cache.py"]
+
+    changed = select_files(sources, modules, [latest, list(modules)]).changed
+
+    assert changed[0] == "tests/integration/runtime/data/storage/test_cache.py"
+    assert sum("/data/storage/" in file for file in changed) >= 5
 
 
 def test_changes_that_add_no_test_take_no_place() -> None:
@@ -85,15 +109,13 @@ def test_changes_that_add_no_test_take_no_place() -> None:
         "tests/unit/test_fast.py": PASSING,
         "tests/unit/test_lengthy.py": "@pytest.mark.lengthy\n" + PASSING,
         "tests/cluster/test_nightly.py": "pytestmark = [pytest.mark.slow]\n" + PASSING,
-        "tests/cluster/test_mixed.py": "@pytest.mark.slow\n" + PASSING,
+        "tests/cluster/test_mixed.py": "@pytest.mark.slow\n" + PASSING + PASSING,
     }
     changed_paths = ["README.md", "tests/cluster/test_deleted.py", *sources]
 
-    changed = set()
-    for day in list_week(DAY):
-        changed.update(select_files(sources, changed_paths, day).changed)
+    changed = select_files(sources, {}, [changed_paths]).changed
 
-    assert changed == {"tests/unit/test_lengthy.py", "tests/cluster/test_mixed.py"}
+    assert changed == ["tests/unit/test_lengthy.py", "tests/cluster/test_mixed.py"]
 
 
 def git(folder: Path, *arguments: object, **variables: str) -> None:
@@ -125,7 +147,23 @@ def test_history_gives_the_date_and_the_changes(project: Path) -> None:
         commit(project, file)
 
     assert read_commit_date(project) == DAY
-    assert read_changed_paths(project) == [FILES[1], FILES[2], FILES[0]]
+    assert read_changes(project) == [[FILES[1]], [FILES[2]], [FILES[1]], [FILES[0]]]
+
+
+@pytest.mark.parametrize(("base", "count"), [("HEAD~1", 1), ("0" * 40, 2), ("", 2)], ids=["known", "unknown", "empty"])
+def test_base_limits_the_commits(project: Path, monkeypatch: pytest.MonkeyPatch, base: str, count: int) -> None:
+    commit(project, FILES[0])
+    commit(project, FILES[1])
+    monkeypatch.setenv(BASE_VARIABLE, base)
+
+    assert read_changes(project) == [[FILES[1]], [FILES[0]]][:count]
+
+
+def test_uncommitted_edit_is_the_latest_change(project: Path) -> None:
+    commit(project, FILES[0])
+    (project / FILES[1]).write_text("")
+
+    assert read_changes(project) == [[FILES[1]], [FILES[0]]]
 
 
 @pytest.mark.lengthy
@@ -133,25 +171,25 @@ def test_old_changes_expire(project: Path) -> None:
     commit(project, FILES[0])
     for _ in range(LATEST_COMMITS - 1):
         commit(project, FILES[1])
-    assert read_changed_paths(project) == [FILES[1], FILES[0]]
+    assert [FILES[0]] in read_changes(project)
 
     commit(project, FILES[1])
-    assert read_changed_paths(project) == [FILES[1]]
+    assert [FILES[0]] not in read_changes(project)
 
 
-@pytest.mark.parametrize(("depth", "changed"), [(1, []), (2, [FILES[1]])])
+@pytest.mark.parametrize(("depth", "changed"), [(1, []), (2, [[FILES[1]]])])
 def test_shallow_clone_does_not_take_every_file_for_changed(
-    project: Path, tmp_path: Path, depth: int, changed: list[str]
+    project: Path, tmp_path: Path, depth: int, changed: list[list[str]]
 ) -> None:
     commit(project, FILES[0])
     commit(project, FILES[1])
     git(tmp_path, "clone", "--depth", depth, project.as_uri(), "clone")
 
-    assert read_changed_paths(tmp_path / "clone") == changed
+    assert read_changes(tmp_path / "clone") == changed
     assert read_commit_date(tmp_path / "clone") == DAY
 
 
-def test_archive_without_history_gets_the_slice_of_its_commit(
+def test_archive_without_history_gets_the_required_files(
     project: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     git(project, "archive", "--prefix=archive/", "--output", tmp_path / "archive.tar", "HEAD")
@@ -161,18 +199,6 @@ def test_archive_without_history_gets_the_slice_of_its_commit(
 
     assert read_selection(tmp_path / "archive") == read_selection(project)
     assert "history" in capsys.readouterr().out
-
-
-def test_report_names_the_changed_files_that_are_left_out(project: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    commit(project, *FILES)
-
-    selection.print_report(project)
-
-    report = capsys.readouterr().out
-    _, _, remainder = report.partition("Changed files left out")
-    assert set(re.findall(r"tests/integration/\S+", remainder)) == set(read_selection(project).left_out) != set()
-    assert "make test-left-out" in remainder
-    assert "history" not in report
 
 
 def run_pytest(project: Path, *arguments: str) -> tuple[int, list[str]]:
@@ -187,7 +213,7 @@ def run_pytest(project: Path, *arguments: str) -> tuple[int, list[str]]:
 def test_pytest_runs_each_file_in_one_of_the_two_parts(project: Path) -> None:
     commit(project, *FILES[:3])
     selected = read_selection(project).list_files("selected")
-    assert set(FILES[:3]) < set(selected) < set(FILES)
+    assert selected == sorted(FILES[:3])
 
     assert run_pytest(project, "tests", "--selection=selected", "--numprocesses=1") == (0, selected)
     assert run_pytest(project, "tests", "--selection=left-out") == (0, sorted(set(FILES) - set(selected)))
@@ -199,8 +225,17 @@ def test_empty_selection_passes_but_a_failure_does_not(project: Path) -> None:
     assert run_pytest(project, "--selection=selected", "--numprocesses=1", "-k", "absent") == (0, [])
     assert run_pytest(project, "-k", "absent") == (pytest.ExitCode.NO_TESTS_COLLECTED, [])
 
-    (project / read_selection(project).sliced[0]).write_text("def test_fails(): assert False")
+    (project / FILES[0]).write_text("def test_fails(): assert False")
     assert run_pytest(project, "--selection=selected")[0] == pytest.ExitCode.TESTS_FAILED
+
+
+@pytest.mark.lengthy
+def test_only_required_tests_start_after_the_deadline(project: Path) -> None:
+    required = "tests/integration/stored/test_files.py"
+    commit(project, FILES[0], required)
+
+    assert run_pytest(project, "--selection=selected", "--deadline=1") == (0, [required])
+    assert run_pytest(project, "--selection=selected", f"--deadline={2**40}") == (0, [required, FILES[0]])
 
 
 class RotatingCase:

@@ -55,38 +55,22 @@ def test_scheduled_workflow_runs_every_test_without_a_selection() -> None:
 
 
 def test_release_waits_for_every_test_that_ci_selects_from() -> None:
-    assert read_selections("release.yml") == read_make_selections("test-all")
+    assert read_selections("release.yml") == read_make_selections("test", "test-compatibility", "test-integration")
     jobs = yaml.safe_load((ROOT / ".github" / "workflows" / "release.yml").read_text())["jobs"]
     assert "test-all" in jobs["images"]["needs"]
 
 
-@pytest.mark.parametrize(
-    ("target", "part"), [("test-all", "all"), ("test-resume", "all"), ("test-left-out", "left-out")]
-)
-def test_target_runs_its_part_of_the_files(target: str, part: str) -> None:
-    assert {selection.part for selection in read_make_selections(target)} == {part}
-
-
 def test_ci_runs_the_readme_command_whole_and_a_selection_of_the_other_tiers() -> None:
-    output = subprocess.check_output([ROOT / ".ci" / "run", "--dry-run"], text=True)
-    commands = re.findall(r"^would run: make (.*)", output, re.MULTILINE)
-    selections = []
-    for command in commands:
-        selections += read_make_selections(*command.split())
+    expected = read_make_selections("test")
+    expected += read_make_selections("test-integration", "test-compatibility", "ARGS=--selection=selected")
 
-    expected = read_make_selections("test") + read_make_selections(
-        "test-compatibility", "test-pooled", "test-image-python", "SELECTION=selected"
-    )
-    assert selections == expected
-    assert [selection.part for selection in selections] == ["all", "selected", "selected", "selected"]
-    assert "lint typecheck" in commands
-    assert "make test-left-out" in output
+    assert read_selections("test.yml") == expected
+    assert [selection.part for selection in expected] == ["all", "selected", "selected"]
 
 
 def test_a_tier_that_no_workflow_runs_is_noticed() -> None:
-    scheduled = read_make_selections("test-slow", "test-slow-image-python", "test-hub")
-    unselected = find_unselected(read_selections("test.yml") + scheduled)
-    assert {file.name for file in unselected} == {"slow_full_image.py", "slow_nnunet_image.py"}
+    unselected = find_unselected(read_selections("test.yml") + read_make_selections("test-slow"))
+    assert {"slow_full_image.py", "slow_nnunet_image.py"} < {file.name for file in unselected}
 
 
 def test_ci_runs_each_test_once_unless_it_is_scheduled() -> None:

@@ -48,6 +48,7 @@ def build_pod_settings(settings: Settings, cache: ObjectCache) -> PodSettings:
         image_onnx=settings.runtime_image_onnx,
         image_full=settings.runtime_image_full,
         gpu_images=settings.gpu_images,
+        image_versions=settings.runtime_versions or (),
         find_gpu_platform=cache.find_gpu_platform,
         platforms=settings.platforms,
         network=NetworkSettings(

@@ -24,6 +24,7 @@ from ensemble_operator.controller.rollout.history import find_last_good
 from ensemble_operator.manifests.model_volumes import list_sources
 from ensemble_operator.manifests.revision import UNRECORDED_RUNTIME, Runtime, dump_versioned_fields, restore_spec
 from ensemble_operator.manifests.settings import PodSettings
+from ensemble_runtime.config.pins import PYTHON, select_required, split_pin, to_versions
 
 _PINNED = "pinned"
 """The only variant of a runtime that `spec.placement.image` names."""
@@ -51,6 +52,20 @@ def list_unsupported_fields(spec: EnsembleSpec, served: EnsembleSpec, release: i
     """Return the fields of a spec that need a newer runtime than the one which has served an earlier spec."""
     accepted = list_newer_fields(served, release)
     return [field for field in list_newer_fields(spec, release) if field not in accepted]
+
+
+def list_unmet_pins(spec: EnsembleSpec, settings: PodSettings) -> set[str]:
+    """Return the pins of a spec for which the default images have another version, and may not load its files."""
+    image_versions = to_versions(settings.image_versions)
+    unmet = set()
+    for source in list_sources(spec):
+        is_strict = source.allow_code if source.require_versions is None else source.require_versions
+        for pin in select_required(source.trained_with or ()):
+            name, version = split_pin(pin)
+            is_enforced = name == PYTHON or is_strict
+            if is_enforced and image_versions.get(name, version) != version:
+                unmet.add(pin)
+    return unmet
 
 
 @dataclass
@@ -118,17 +133,26 @@ class RuntimeSelector:
             return latest
         if not served.is_supported or list_unsupported_fields(spec, before, served.release):
             return latest
+        if self._needs_served_image(spec, before):
+            return served
         is_retrained = not _collect_training_versions(spec) <= _collect_training_versions(before)
         if pinned == before.placement.image and not is_retrained and not self._is_restarted(spec, before):
             return served
-        # An image that has served before still has the release that it had then.
-        if served.images == latest.images:
-            return served
+        return served if served.images == latest.images else self._restore_release(latest)
+
+    def _restore_release(self, latest: Runtime) -> Runtime:
+        """An image that has served before still has the release that it had then."""
         for stored in self.history:
             runtime = stored.runtime
             if stored.served and runtime and runtime.is_supported and runtime.images == latest.images:
                 return runtime
         return latest
+
+    def _needs_served_image(self, spec: EnsembleSpec, before: EnsembleSpec) -> bool:
+        """Return whether a restart or a retraining would trade an image that loads the pickles for one that cannot."""
+        if spec.placement.image is not None or before.placement.image is not None:
+            return False
+        return not list_unmet_pins(spec, self.settings).isdisjoint(_collect_training_versions(before))
 
     def _is_restarted(self, spec: EnsembleSpec, before: EnsembleSpec) -> bool:
         """Return whether the spec has a new restart. One that has failed must not make later edits fail too."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any
 
 from ensemble_operator.api.rollout import Strategy
@@ -10,8 +11,9 @@ from ensemble_operator.api.status import MAX_IMAGES, RolloutPhase, RuntimeState
 from ensemble_operator.controller.decision import BlockReason, Decision
 from ensemble_operator.controller.kube.records import SpecRevisionRecord
 from ensemble_operator.controller.rollout.diff import Changes
-from ensemble_operator.controller.rollout.runtimes import RuntimeSelector
+from ensemble_operator.controller.rollout.runtimes import RuntimeSelector, list_unmet_pins
 from ensemble_operator.manifests.revision import Runtime
+from ensemble_runtime.config.pins import make_pins, split_pin, to_versions
 
 
 def compute_runtime_status(decision: Decision, changes: Changes, *, is_up_to_date: bool) -> dict[str, Any] | None:
@@ -84,6 +86,8 @@ def _find_obstacle(
     runtimes: RuntimeSelector, decision: Decision, changes: Changes, *, is_up_to_date: bool
 ) -> str | None:
     """Return why a restart would not move the ensemble to the default images under the protection of a rollback."""
+    if unmet := list_unmet_pins(runtimes.spec, runtimes.settings):
+        return _explain_unmet_pins(unmet, runtimes.settings.image_versions)
     if not decision.wants_pods or not changes.steps.ready_replicas:
         return "no replica is ready"
     if runtimes.spec.rollout.strategy is Strategy.ON_DELETE:
@@ -95,6 +99,15 @@ def _find_obstacle(
     if _identify_change(failed) != _identify_change(runtimes.good):
         return "a change was rolled back; correct or revert it first"
     return None if changes.progress.complete or _awaits_upgrade(decision) else "a rollback is unfinished"
+
+
+def _explain_unmet_pins(unmet: set[str], image_versions: Sequence[str]) -> str:
+    needed = to_versions(sorted(unmet))
+    present = [pin for pin in image_versions if split_pin(pin)[0] in needed]
+    return (
+        f"its pickles need {', '.join(make_pins(needed))}, but the default images have {', '.join(present)}; save it "
+        "again with those versions, or give it an image of its own with `ensemblectl push --build-image`"
+    )
 
 
 def _awaits_upgrade(decision: Decision) -> bool:

@@ -81,7 +81,7 @@ def _search(
     has_foreign_packages = not installation.find_packages(modules) <= list_image_packages("full")
     members = set()
     for member in spec.members:
-        has_code = CLOUDPICKLE in to_versions(member.model.trained_with or ())
+        has_code = member.model.allow_code or CLOUDPICKLE in to_versions(member.model.trained_with or ())
         if has_code or (member.model.allow_pickle and has_foreign_packages):
             members.add(member.name)
 

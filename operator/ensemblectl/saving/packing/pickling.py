@@ -98,6 +98,8 @@ class _PickleFindings:
     packages: set[str] = field(default_factory=set)
     user_modules: dict[str, ModuleType] = field(default_factory=dict)
     """Those that a function imports when it runs."""
+    has_bytecode: bool = False
+    """Whether the pickle has code, or a class by value. Only the version of Python that saved them loads those."""
     keeps_models: bool = False
     """Whether a member stays as it is, and does not become a `MemberStandIn`."""
 
@@ -120,6 +122,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if findings.keeps_models and self._is_routed_method(obj):
             return bind_method, (obj.__self__, obj.__name__)
         if isinstance(obj, CodeType):  # cloudpickle would drop the name of its file, which a traceback needs
+            findings.has_bytecode = True
             return _reduce_code(obj)
         if is_user_module(obj):
             return ModuleType, (obj.__name__,), _read_module_attributes(obj, findings.names)
@@ -131,6 +134,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             if (reduced := reduce(obj)) is not NotImplemented:
                 return reduced
         reduced = super().reducer_override(obj)
+        findings.has_bytecode |= reduced is not NotImplemented
         if isinstance(obj, FunctionType) and reduced is not NotImplemented and obj not in findings.functions:
             self._record_function(obj)
         return reduced
@@ -211,8 +215,11 @@ def _dump(value: object, findings: _PickleFindings, members: Mapping[int, str], 
         CanonicalPickler(file, _Pickler(_Counter(), findings, members), captures.add_object).dump(value)
     modules = select_installed(findings.packages) | ({CLOUDPICKLE} if has_code else set())
     captures.modules |= modules
+    # The pin of cloudpickle ties a file to its Python. A project may load such a pickle of its own.
+    is_tied_to_python = findings.has_bytecode or any(CLOUDPICKLE in name for name in findings.packages)
+    pinned_modules = modules if is_tied_to_python else modules - {CLOUDPICKLE}
     header = ArchiveHeader(
-        pins=pin_packages(modules, has_code=has_code),
+        pins=pin_packages(pinned_modules, has_code=has_code),
         modules=tuple(sorted(modules)),
         sources=read_source_lines(findings.functions),
         settings=read_settings([name for name, module in list(sys.modules.items()) if module is not None]),

@@ -139,7 +139,7 @@ def select_installed(modules: Iterable[str]) -> set[str]:
 
 
 def pin_packages(modules: Iterable[str], *, has_code: bool) -> Pins:
-    """Return the versions of the packages that provide these modules. Pickled code also pins Python."""
+    """Return the versions of the packages that provide these modules. That of Python is recorded with code."""
     installation = read_installation()
     python = make_pins({PYTHON: sys.version}) if has_code else ()
     return limit_pins((*python, *installation.pin(installation.find_packages(modules))))

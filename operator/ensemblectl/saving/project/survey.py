@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 
+from ensemble_runtime.config.pins import CLOUDPICKLE
 from ensemble_runtime.errors import StartupError
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.programs.functions.lifetime import Lifetime
@@ -30,6 +31,7 @@ from ensemble_runtime.programs.functions.project.entry import (
     start_project_app,
 )
 from ensemble_runtime.programs.functions.project.index import Entry
+from ensemble_runtime.util.installed_files import is_installed_file
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.observing.arguments import Arguments, read_arguments
 from ensemblectl.saving.observing.predict.reference import ReferenceResults, repeat_records, run_first_pass, run_watched
@@ -93,6 +95,8 @@ def survey_project(request: Request) -> Survey:
     renamed = dict(_list_renamed_packages())
     packages = sorted({*map(_find_package, modules), *map(Path, renamed.values())})
     named = {*recorder.accesses.modules, *(name for path in sources for name in _list_imports(path))}
+    if _has_compiled_module(request.root):
+        named.add(CLOUDPICKLE)  # its pin ties the folder to this version of Python
     import_paths = (*request.entry.import_paths, *_list_import_paths(packages, initial_paths))
     imports = {"import_paths": tuple(dict.fromkeys(import_paths)), "renamed_packages": renamed}
     return Survey(
@@ -249,6 +253,15 @@ def _find_removed_files(arguments: Arguments, recorder: AccessRecorder) -> list[
             )
         removed.append(accesses.removed - accesses.written)
     return sorted(removed[0] & removed[1])
+
+
+def _has_compiled_module(folder: Path) -> bool:
+    """Return whether the project has loaded an extension module of its own, or bytecode without a source."""
+    for module in list(sys.modules.values()):
+        path = Path(getattr(module, "__dict__", {}).get("__file__") or "")
+        if path.suffix in (".so", ".pyc") and path.is_relative_to(folder) and not is_installed_file(path):
+            return True
+    return False
 
 
 def list_user_modules() -> list[ModuleType]:

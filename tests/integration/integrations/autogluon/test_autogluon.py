@@ -3,15 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
-import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
-from importlib.metadata import distributions
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -19,92 +12,11 @@ import pytest
 import requests
 import yaml
 
-from support.autogluon_predictors import OLDEST, REQUIREMENT, TRAINING, provide_autogluon, provide_predictor
+from support.autogluon_predictors import TRAINING, provide_predictor
+from support.autogluon_workspace import TOLERANCE, Workspace, list_fallbacks
 from support.fixed_profiles import pin_plan
-from support.testbed.processes import free_ports, wait_for
 
 pytestmark = pytest.mark.timeout(900)
-TOLERANCE = 1e-5
-PREDICT = """
-import json, sys
-import pandas
-from ensemblectl import Ensemble
-
-rows = pandas.read_csv(sys.argv[1])
-with Ensemble.load("ensemble.yaml") as ensemble:
-    results = [ensemble.predict(rows), ensemble.predict(rows[:1])]
-print(json.dumps([{name: values.tolist() for name, values in own.items()} for own in results], default=bytes.decode))
-"""
-
-
-@dataclass(frozen=True)
-class Workspace:
-    """A user's folder, and the predictor that is imported there."""
-
-    folder: Path
-    trained: Path
-    requirement: str = REQUIREMENT
-
-    def run(self, program: str, *arguments: str | Path, exit_code: int = 0) -> subprocess.CompletedProcess[str]:
-        environment = os.environ | {"XDG_CACHE_HOME": str(self.folder / "cache")}
-        command = [provide_autogluon(self.requirement) / program, *arguments]
-        done = subprocess.run(command, cwd=self.folder, env=environment, capture_output=True, text=True)
-        assert done.returncode == exit_code, done.stdout + done.stderr
-        return done
-
-    def init(self, *options: str, exit_code: int = 0) -> tuple[dict[str, Any], str]:
-        """Return the spec and the messages."""
-        arguments = ["init", self.trained / "predictor", "--allow-pickle", "--strict", "--verbose", *options]
-        done = self.run("ensemblectl", *arguments, exit_code=exit_code)
-        (self.folder / "ensemble.yaml").write_text(done.stdout)
-        return (yaml.safe_load(done.stdout) or {}).get("spec", {}), done.stderr
-
-    @contextmanager
-    def serve(self, manifest: Path) -> Iterator[str]:
-        """Run `ensemblectl up`, and yield its URL."""
-        (port,) = free_ports(1)
-        environment = os.environ | {"XDG_CACHE_HOME": str(self.folder / "cache")}
-        command = [provide_autogluon(self.requirement) / "ensemblectl", "up", manifest, "--port", str(port)]
-        log = self.folder / "up.log"
-        with log.open("w") as file:
-            server = subprocess.Popen(command, cwd=self.folder, env=environment, stdout=file, stderr=file)
-        try:
-            wait_for(lambda: server.poll() is not None or "ensemblectl predict" in log.read_text(), "the server", 400)
-            assert server.poll() is None, log.read_text()
-            yield f"http://127.0.0.1:{port}"
-        finally:
-            server.terminate()
-            server.wait(60)
-
-    def verify(self, *options: str, exit_code: int = 0) -> str:
-        data = ["--data", self.trained / "rows.csv", "--tolerance", str(TOLERANCE)]
-        return self.run("ensemblectl", "verify", "ensemble.yaml", *data, *options, exit_code=exit_code).stdout
-
-    def assert_verified(self, *options: str) -> None:
-        """Require that `verify` has compared every row with AutoGluon, and that none exceeds the tolerance."""
-        report = json.loads(self.verify("-o", "json", *options))
-        (check,) = [check for check in report["transforms"] if check["member"] == "(ensemble)"]
-        assert (report["result"], check["library"]) == ("match", "AutoGluon"), report
-        outputs = [comparison["output"] for comparison in check["comparisons"]]
-        assert outputs in (["probabilities", "label"], ["prediction"])
-        for comparison in check["comparisons"]:
-            assert (comparison["rows"], comparison["mismatchedRows"]) == (report["totalRows"], [])
-            assert comparison["tolerance"] == TOLERANCE
-
-    def assert_served_as_in_training(self, model: str) -> None:
-        """Compare with the predictions for the DataFrame from which the CSV file was written."""
-        expected = json.loads((self.trained / "expected.json").read_text())["models"][model]
-        served, single = json.loads(self.run("python", "-c", PREDICT, self.trained / "rows.csv").stdout)
-        name = "probabilities" if "probabilities" in expected else "prediction"
-        values = np.reshape(expected[name], (len(expected[name]), -1))
-        np.testing.assert_allclose(served[name], values, atol=TOLERANCE, rtol=TOLERANCE)
-        np.testing.assert_allclose(single[name], values[:1], atol=TOLERANCE, rtol=TOLERANCE)
-        if name == "probabilities":
-            assert served["label"] == expected["prediction"]
-
-
-def list_fallbacks(messages: str) -> list[str]:
-    return [line.split()[0] for line in messages.splitlines() if "AutoGluon's own code" in line]
 
 
 @pytest.mark.extended
@@ -118,15 +30,9 @@ def test_stacked_multiclass_predictor_matches_autogluon(tmp_path: Path) -> None:
     workspace.assert_verified()
 
 
-@pytest.mark.parametrize(
-    "requirement",
-    [
-        pytest.param(REQUIREMENT, marks=pytest.mark.extended),
-        pytest.param(OLDEST, marks=[pytest.mark.slow, pytest.mark.image_python]),
-    ],
-)
-def test_fast_features_equal_those_of_the_generator_or_fall_back(tmp_path: Path, requirement: str) -> None:
-    Workspace(tmp_path, tmp_path, requirement).run("python", "-P", TRAINING.with_name("autogluon_features.py"))
+@pytest.mark.extended
+def test_fast_features_equal_those_of_the_generator_or_fall_back(tmp_path: Path) -> None:
+    Workspace(tmp_path, tmp_path).run("python", "-P", TRAINING.with_name("autogluon_features.py"))
 
 
 @pytest.mark.slow
@@ -255,44 +161,3 @@ print(json.dumps(predictor.import_predictor(request)["fallbacks"]))
 """
     fallbacks = json.loads(workspace.run("python", "-c", program, workspace.trained / "predictor").stdout)
     assert "differs from AutoGluon" in fallbacks["ExtraTrees"]
-
-
-def copy_oldest_predictor(folder: Path) -> Path:
-    """Return a calibrated stack of AutoGluon 1.4, whose metadata has the versions that trained it.
-
-    The test environment hides the project's packages behind its own, and AutoGluon records the hidden ones.
-    """
-    trained = shutil.copytree(provide_predictor("binary", OLDEST), folder / "trained")
-    file = trained / "predictor" / "metadata.json"
-    recorded = json.loads(file.read_text())
-    packages = distributions(path=[str(provide_autogluon(OLDEST).parents[1] / "packages")])
-    recorded["packages"] |= {package.name: package.version for package in packages}
-    file.write_text(json.dumps(recorded))
-    return trained
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("model", [None, "NeuralNetTorch_BAG_L2"])
-@pytest.mark.image_python
-def test_predictor_of_the_oldest_version_matches_autogluon(tmp_path: Path, model: str | None) -> None:
-    workspace = Workspace(tmp_path, copy_oldest_predictor(tmp_path), OLDEST)
-    spec, messages = workspace.init(*(["--model", model] if model else []))
-    assert "autogluon-tabular==1.4.0" in spec["members"][0]["model"]["trainedWith"]
-    if model is None:
-        assert spec["outputs"][0]["temperature"] != 1
-    else:
-        # The fast path does not know this version's CatBoost models, so AutoGluon runs them.
-        assert list_fallbacks(messages) == ["KNeighbors_BAG_L1", "CatBoost_BAG_L1"]
-    workspace.assert_verified("--strict")
-
-
-@pytest.mark.hub
-@pytest.mark.image_python
-def test_training_environment_serves_a_predictor_of_another_version(tmp_path: Path) -> None:
-    workspace = Workspace(tmp_path, copy_oldest_predictor(tmp_path))
-    assert "--training-env" in workspace.init(exit_code=68)[1]
-    workspace.init("--training-env")
-    workspace.assert_verified("--training-env", "--strict")
-
-    shutil.rmtree(workspace.trained / "predictor")
-    assert "original predictor" in workspace.verify("--training-env", exit_code=80)

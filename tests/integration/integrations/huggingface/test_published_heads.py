@@ -1,4 +1,4 @@
-"""Published models give the results of their libraries; `make test-hub` runs these tests."""
+"""Published models give the results of their libraries; the nightly workflow runs these tests."""
 
 from __future__ import annotations
 

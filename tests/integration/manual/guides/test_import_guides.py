@@ -89,7 +89,6 @@ def test_yolo(reader: Reader, tmp_path: Path) -> None:
 
 
 @pytest.mark.hub
-@pytest.mark.image_python
 def test_training_versions(reader: Reader) -> None:
     (reader.folder / "train.py").write_text(TRAIN_FOREST)
     reader.run(f"{provide_older_sklearn()} train.py")

@@ -60,8 +60,6 @@ def make_service():
                 signal.signal(signal.SIGALRM, earlier)
             case "event loop":
                 asyncio.run(asyncio.sleep(0))
-            case "implicit event loop":
-                asyncio.get_event_loop_policy().get_event_loop().run_until_complete(asyncio.sleep(0))
             case "pool":
                 with multiprocessing.get_context("fork").Pool(2) as pool:
                     assert pool.map(abs, [-1, -2]) == [1, 2]
@@ -87,15 +85,7 @@ def service(tmp_path_factory):
         yield predict, url
 
 
-@pytest.mark.parametrize(
-    "task",
-    [
-        "signal",
-        "event loop",
-        "pool",
-        pytest.param("implicit event loop", marks=pytest.mark.image_python),  # Python 3.14 creates none
-    ],
-)
+@pytest.mark.parametrize("task", ["signal", "event loop", "pool"])
 def test_function_may_use_its_process(service, task):
     predict, url = service
     records = [{"x": float(x), "task": task} for x in range(24)]

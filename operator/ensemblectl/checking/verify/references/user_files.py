@@ -14,6 +14,7 @@ from typing import IO, Any
 import numpy as np
 
 from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.config.pins import parse_release
 from ensemble_runtime.data.tables.batches import Selection, read_columns
 from ensemble_runtime.data.tables.columns import find_columns, list_columns_of_types
 from ensemble_runtime.data.tables.csv.reader import CsvReader
@@ -100,7 +101,9 @@ def _read_csv(file: RowsFile, lines: Iterator[str], inputs: Sequence[TensorSpec]
     raw_cells = raw_cells.where(raw_cells.notna(), np.nan)
     cells = raw_cells.mask(raw_cells.isin(NULL_WORDS))
     plain = io.StringIO(cells.to_csv(index=False, quoting=csv.QUOTE_ALL), newline="")
-    frame = pandas.read_csv(plain, float_precision="round_trip", low_memory=False).set_axis(names, axis=1)
+    # pandas 3.1 parses all floats exactly, and deprecates the option.
+    float_precision = "round_trip" if parse_release(pandas.__version__) < (3, 1) else None
+    frame = pandas.read_csv(plain, float_precision=float_precision, low_memory=False).set_axis(names, axis=1)
 
     for name, numbers in _parse_localized_numbers(frame, cells, file.decimal).items():
         frame[name] = numbers

@@ -14,7 +14,6 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.config import DeviceKind, ModelFormat, ModelSource
 from ensemble_runtime.config.formats import source_info
 from ensemble_runtime.config.pins import (
-    PYTHON,
     XGBOOST,
     format_release,
     make_pins,
@@ -34,7 +33,6 @@ from ensemblectl.running.local.training.selection import locate_file, read_train
 from ensemblectl.running.local.training.wheels import find_wheels
 from ensemblectl.util.messages import format_names
 
-IMAGE_PYTHON = "3.11"
 TORCH = "torch"
 
 
@@ -83,9 +81,9 @@ def read_data_file(name: str) -> str:
 
 
 def read_image_versions(variant: str) -> dict[str, str]:
-    """Return the versions in a runtime image by name. `make lock` writes these lists."""
+    """Return the versions in a runtime image by name, Python's among them. `make lock` writes these lists."""
     pins, _ = parse_requirements(read_data_file(f"{variant}.txt"))
-    return to_versions(pins) | {PYTHON: IMAGE_PYTHON}
+    return to_versions(pins)
 
 
 def collect_needs(spec: EnsembleSpec, destination: str) -> Needs:

@@ -15,11 +15,11 @@ from ensemble_runtime.config.pins import (
     split_pin,
     to_versions,
 )
-from ensemble_runtime.data.versions.installed import read_installed_versions
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.installation import list_requirements
-from ensemblectl.cluster.push.images.needs import IMAGE_PYTHON, TORCH, Needs, is_chosen_by_variant, read_image_versions
+from ensemblectl.cluster.push.images.needs import TORCH, Needs, is_chosen_by_variant, read_image_versions
 from ensemblectl.running.local.training.requirements import (
+    OLDEST_VERSIONS,
     PROJECT,
     TrainingVersions,
     merge_versions,
@@ -37,6 +37,7 @@ _VARIANT_CONFLICTS = {
     "cuda12": ("onnxruntime", "nvidia-nccl-cu13"),
 }
 """Packages that others may require, but that would overwrite files of the variant's own."""
+_LAST_RELEASES_FOR_OLDEST_PYTHON = {"numpy": (2, 4), "scikit-learn": (1, 9), "scipy": (1, 17), XGBOOST: (3, 2)}
 _OPENCV_BUILDS = ("opencv-contrib-python", "opencv-contrib-python-headless", "opencv-python", "opencv-python-headless")
 
 
@@ -89,15 +90,21 @@ def choose_versions(needs: Needs, variant: str) -> TrainingVersions:
 def _choose_python(needs: Needs, versions: TrainingVersions, variant: str) -> str:
     if PYTHON in versions.required:
         return versions.required[PYTHON]
+    oldest_python = OLDEST_VERSIONS[PYTHON]
     recorded = [to_versions(model.pins).get(PYTHON) for model in needs.models.values()]
     if any(recorded):
-        return max([IMAGE_PYTHON, *filter(None, recorded)], key=parse_release)
+        return max([oldest_python, *filter(None, recorded)], key=parse_release)
+
     image_versions = read_image_versions(variant)
-    for name, version in versions.required.items():
-        # A library that is newer than the runtime image's may have dropped that image's Python.
-        if parse_release(version) > parse_release(image_versions.get(name, version)):
-            return read_installed_versions()[PYTHON]
-    return IMAGE_PYTHON
+    python = image_versions[PYTHON]
+    for name, version in (versions.preferred | versions.required).items():
+        release = parse_release(version)
+        if release[:2] > _LAST_RELEASES_FOR_OLDEST_PYTHON.get(name, release):
+            return image_versions[PYTHON]
+        # A library that is older than the runtime image's may have no wheel for that image's Python.
+        if release < parse_release(image_versions.get(name, version)):
+            python = oldest_python
+    return python
 
 
 def _reject_local_packages(names: set[str]) -> None:

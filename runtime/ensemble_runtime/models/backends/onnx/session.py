@@ -68,7 +68,7 @@ def _extensions_library() -> str:
 def _suggest_extensions() -> str:
     # The extra `tokenizers` omits the package there, so installing the extra would not help.
     if sys.version_info >= (3, 14):
-        return "it has no wheel for Python 3.14, so use Python 3.11 to 3.13 or a runtime image"
+        return "it has no wheel for Python 3.14, so use Python 3.11 to 3.13, as in `make images PYTHON=3.11`"
     return suggest_extras("tokenizers")
 
 

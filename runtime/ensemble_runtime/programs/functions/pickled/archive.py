@@ -18,7 +18,14 @@ from typing import Any, NoReturn
 
 from pydantic import BaseModel
 
-from ensemble_runtime.config.pins import IMAGE_REMEDY, PYTHON, SCIKIT_LEARN, normalize_name, to_versions
+from ensemble_runtime.config.pins import (
+    IMAGE_REMEDY,
+    PYTHON,
+    SCIKIT_LEARN,
+    normalize_name,
+    select_required,
+    to_versions,
+)
 from ensemble_runtime.data.versions.installed import REMEDY, describe_mismatch
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.migrations import proxies
@@ -187,9 +194,9 @@ def _list_used_modules(header: ArchiveHeader) -> set[str]:
 def _check_versions(header: ArchiveHeader) -> None:
     if header.version > FORMAT_VERSION:
         raise ModelInvalidError(f"got format version {header.version}, expected at most {FORMAT_VERSION}; upgrade")
-    saved = to_versions(header.pins)[PYTHON]
+    saved = to_versions(select_required(header.pins)).get(PYTHON)
     running = f"{sys.version_info.major}.{sys.version_info.minor}"
-    if saved != running:  # its bytecode would crash the interpreter
+    if saved not in (None, running):  # its bytecode would crash the interpreter
         raise ModelInvalidError(
             f"saved with Python {saved}, but this is Python {running}; call `save` in Python {running}, or {REMEDY}"
         )

@@ -11,7 +11,7 @@ import numpy as np
 import onnx
 import pytest
 import torch
-from onnx import TensorProto, helper, numpy_helper
+from onnx import TensorProto, helper
 from skl2onnx import to_onnx
 from skl2onnx.common.data_types import StringTensorType
 from sklearn.feature_extraction.text import TfidfVectorizer
@@ -84,35 +84,6 @@ def test_category_encoder_accepts_only_known_categories(loaded: Loaded, tmp_path
     others = (text("x", 2),)
     with pytest.raises(ModelInvalidError, match=r"Unknown Category.*list valid texts in their `examples`"):
         warm_up("shirts", loaded(path, others, OUTPUTS, ModelFormat.ONNX), others, OUTPUTS, 4)
-
-
-@pytest.mark.image_python  # onnxruntime-extensions has no wheel for Python 3.14
-def test_single_text_graph_tokenizer_is_served_in_batches(loaded: Loaded, tmp_path: Path) -> None:
-    vocabulary = "\n".join(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "great", "bad", "film"])
-    scores = np.zeros((8, 2), np.float32)
-    scores[5:7] = [[0, 9], [9, 0]]
-    nodes = [
-        helper.make_node(
-            "BertTokenizer", ["x"], ["ids", "types", "mask"], domain="ai.onnx.contrib", vocab_file=vocabulary
-        ),
-        helper.make_node("Gather", ["scores", "ids"], ["each"]),
-        helper.make_node("ReduceMean", ["each"], ["y"], axes=[0], keepdims=1),
-    ]
-    ends = [
-        helper.make_tensor_value_info("x", TensorProto.STRING, ["rows"]),
-        helper.make_tensor_value_info("y", TensorProto.FLOAT, ["rows", 2]),
-    ]
-    graph = helper.make_graph(nodes, "reader", ends[:1], ends[1:], [numpy_helper.from_array(scores, "scores")])
-    opsets = [helper.make_opsetid("", 17), helper.make_opsetid("ai.onnx.contrib", 1)]
-    path = tmp_path / "reader.onnx"
-    onnx.save(helper.make_model(graph, opset_imports=opsets, ir_version=9), path)
-    (found,) = describe(DescriptionRequest(files=(str(path),)), tmp_path / "cache")
-    assert found.refused is None and found.sample.outputs[0].shape[1:] == (2,)
-    inputs, outputs = (text("x"),), (TensorSpec(name="y", datatype=Datatype.FP32, shape=(2,)),)
-    model = loaded(path, inputs, outputs, ModelFormat.ONNX)
-    warm_up("reader", model, inputs, outputs, 4)
-    rows = np.array([b"great film", b"bad", b"great"], inputs[0].numpy)
-    np.testing.assert_allclose(model.predict([rows])[0], [[0, 9 / 4], [3, 0], [0, 3]], rtol=1e-6)
 
 
 def encoder(path: Path, values: list[str] | list[float]) -> Path:

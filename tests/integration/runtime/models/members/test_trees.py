@@ -176,13 +176,6 @@ def test_xgboost_stops_at_its_best_iteration(tmp_path):
     assert "1 of 4 rounds" in read_signature(path, "XGBoost").notes[0]
 
 
-@pytest.mark.image_python  # its XGBoost garbles them, unlike later ones
-def test_xgboost_reports_categories_that_its_file_garbles(tmp_path):
-    table = TABLE.assign(city=TABLE["city"].cat.rename_categories({"Bern": "Zürich"}))
-    signature = read_signature(save(train("XGBoost", table), tmp_path), "XGBoost")
-    assert [feature.name for feature in signature.inputs[0].features if feature.is_damaged] == ["city"]
-
-
 def test_xgboost_file_with_an_unknown_layout_is_not_corrupt(tmp_path, monkeypatch):
     model = train("XGBoost", NUMERIC)
     numeric, categorical = save(model, tmp_path), save(train("XGBoost", TABLE), tmp_path, "categorical.json")

@@ -12,7 +12,7 @@ import joblib
 import numpy as np
 import pandas as pd
 import pytest
-from sklearn import calibration, compose, ensemble, impute, linear_model, model_selection, pipeline, preprocessing
+from sklearn import compose, ensemble, impute, linear_model, model_selection, pipeline, preprocessing
 from sklearn.feature_extraction.text import TfidfVectorizer
 from threadpoolctl import threadpool_limits
 
@@ -25,7 +25,6 @@ from ensemble_runtime.models.backends.base import default_cpu_device
 from ensemble_runtime.models.backends.registry import get_backend
 from ensemble_runtime.models.backends.trees.features import _CodedColumns
 from ensemble_runtime.models.engines.guard import GuardedModel
-from ensemble_runtime.models.members.loader import load_member
 from support.tables import ServedTable, init_table
 from support.trees import make_table, predict, save, train
 
@@ -260,24 +259,6 @@ def test_xgboost_serves_categories_beyond_ascii(tmp_path):
     frame = FRAME[["debt", "city"]].astype({"city": "category"})
     model = fit_booster("XGBoost", frame)
     assert_served(init_table(save(model, tmp_path), "--data", "rows.csv"), frame, predict(model, frame))
-
-
-@pytest.mark.image_python  # its XGBoost cuts them, unlike later ones
-def test_xgboost_gets_the_categories_that_its_file_has_cut(tmp_path):
-    frame = FRAME[["debt", "city"]].astype({"city": "category"})
-    model = fit_booster("XGBoost", frame)
-    path = save(model, tmp_path)
-    assert "send their codes" in init_table(path).stderr
-    for arguments in ([save(fit_booster("LightGBM", frame), tmp_path)], ["--data", "rows.csv"]):
-        served = init_table(path, *arguments, "--strict")
-        assert served.spec.members[0].categories == {"city": ("Bern", "Oslo", "Zürich")}
-        assert_served(served, frame, predict(model, frame))
-
-    stale = to_runtime_member(served.spec.members[0], "").model_copy(update={"categories": {"city": ("Oslo", "Bern")}})
-    with pytest.raises(ModelInvalidError, match="`categories`: those of 'city' differ"):
-        load_member(stale, path, served.spec.inputs, served.spec.outputs, default_cpu_device())
-    with pytest.raises(ModelInvalidError, match=r"cut the last categories of 'city'.*--data"):
-        init_pickle(calibration.CalibratedClassifierCV(model, cv=2).fit(frame, TARGET))
 
 
 def test_engine_that_encodes_categories_wrongly_is_rejected(tmp_path, monkeypatch, caplog):

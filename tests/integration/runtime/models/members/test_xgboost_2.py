@@ -1,10 +1,8 @@
-"""Files of XGBoost before 3.1 do not name their categories. The slow tests use XGBoost 2.0 itself."""
+"""Files of XGBoost before 3.1 do not name their categories. `tests/compatibility` uses XGBoost 2.0 itself."""
 
 from __future__ import annotations
 
 import json
-import os
-import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +13,6 @@ from threadpoolctl import threadpool_limits
 
 from ensemble_runtime.errors import ModelInvalidError
 from support.tables import init_table
-from support.third_party import provide_xgboost_2
 from support.trees import make_table, predict, save, train
 
 TABLE = make_table()
@@ -76,38 +73,3 @@ def test_newer_file_is_rejected_by_an_older_library(model, name, monkeypatch):
     monkeypatch.setattr(xgboost, "__version__", "2.0.3")
     with pytest.raises(ModelInvalidError, match=r"saved by XGBoost 3\.1 or newer"):
         init_table(name)
-
-
-WITH_XGBOOST_2 = """
-import joblib, numpy, pandas, xgboost
-from pathlib import Path
-from support.tables import init_table
-from support.trees import make_target
-
-assert xgboost.__version__.startswith("2.0.")
-table = pandas.read_csv("rows.csv").astype({"city": "category", "zone": "category"})
-for classes, objective in ((0, "count:poisson"), (3, "multi:softprob")):
-    rows = xgboost.DMatrix(table, make_target(table, classes), enable_categorical=True)
-    booster = xgboost.train({"objective": objective, "num_class": classes, "nthread": 1}, rows, 5)
-    expected = booster.predict(rows).reshape(len(table), -1)
-    numpy.save(f"{classes}.npy", expected)
-    booster.save_model(f"{classes}.json")
-    booster.save_model(f"{classes}.ubj")
-    joblib.dump(booster, f"{classes}.pkl")
-    for suffix in ("json", "ubj", "pkl"):
-        served = init_table(f"{classes}.{suffix}", "--data", "rows.csv", "--allow-pickle")
-        served.has_engines = suffix == "ubj"
-        numpy.testing.assert_allclose(served.predict_members(Path("rows.csv"))[0], expected, atol=1e-5)
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.image_python
-def test_files_of_xgboost_2_are_served_by_it_and_by_the_current_version():
-    programs = provide_xgboost_2()
-    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[4])}
-    subprocess.run([programs / "python", "-c", WITH_XGBOOST_2], env=environment, check=True)
-    for file in map(Path, ("0.json", "0.ubj", "3.json", "3.ubj")):
-        served = init_table(file, "--data", ROWS)
-        served.has_engines = file.suffix == ".ubj"
-        np.testing.assert_allclose(served.predict_members(ROWS)[0], np.load(f"{file.stem}.npy"), atol=1e-5)

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import socket
 import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+
+from support.third_party import provide_kserve
 
 PROGRAM = Path(__file__).parent / "kserve_client.py"
 
 
 def run_client(*arguments: str) -> None:
-    done = subprocess.run([sys.executable, PROGRAM, *arguments], capture_output=True, text=True, timeout=100)
+    done = subprocess.run([provide_kserve(), PROGRAM, *arguments], capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr
 
 

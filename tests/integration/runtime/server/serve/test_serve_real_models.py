@@ -18,16 +18,17 @@ import pytest
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.manifests.runtime_config import to_runtime_member
+from support.third_party import provide_ocr_models
 
 Arrays = dict[str, np.ndarray]
-OCR = "rapidocr_onnxruntime/models"
+OCR = "rapidocr-onnxruntime"
 FILES = {
     "speech": ("silero-vad", "silero_vad/data/silero_vad.onnx"),
     "speech-16k": ("silero-vad", "silero_vad/data/silero_vad_half.onnx"),
     "file types": ("magika", "magika/models/standard_v3_3/model.onnx"),
-    "text direction": ("rapidocr-onnxruntime", f"{OCR}/ch_ppocr_mobile_v2.0_cls_infer.onnx"),
-    "text boxes": ("rapidocr-onnxruntime", f"{OCR}/ch_PP-OCRv4_det_infer.onnx"),
-    "text": ("rapidocr-onnxruntime", f"{OCR}/ch_PP-OCRv4_rec_infer.onnx"),
+    "text direction": (OCR, "ch_ppocr_mobile_v2.0_cls_infer.onnx"),
+    "text boxes": (OCR, "ch_PP-OCRv4_det_infer.onnx"),
+    "text": (OCR, "ch_PP-OCRv4_rec_infer.onnx"),
 }
 FAST = ("speech", "text direction")
 RANDOM = np.random.default_rng(0)
@@ -59,16 +60,13 @@ def to_model_layout(name: str, values: np.ndarray, datatype: type) -> np.ndarray
 
 
 def mark_model(what: str) -> Any:
-    marks = [] if what in FAST else [pytest.mark.slow]
-    if FILES[what][0] == "rapidocr-onnxruntime":  # it requires a Python before 3.13
-        marks.append(pytest.mark.image_python)
-    return pytest.param(what, marks=marks)
+    return pytest.param(what, marks=[] if what in FAST else [pytest.mark.slow])
 
 
 @pytest.mark.parametrize("what", [mark_model(what) for what in FILES])
 def test_real_model_matches_plain_session(serve: Callable[..., Any], tmp_path: Path, what: str) -> None:
     package, file = FILES[what]
-    path = Path(str(distribution(package).locate_file(file)))
+    path = provide_ocr_models() / file if package == OCR else Path(str(distribution(package).locate_file(file)))
     shapes = ["--shape", "x=3,48,-1"] if what == "text" else []
     command = [sys.executable, "-m", "ensemblectl", "init", path, "--name", "real", *shapes]
     written = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, timeout=100)

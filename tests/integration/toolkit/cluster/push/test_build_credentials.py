@@ -24,6 +24,7 @@ from ensemblectl.util.choices import ImageBuilder
 from support.doc_examples import ROOT
 from support.sources import basic, scripted_server, sha256
 from support.stores import find_program
+from support.testbed.pythons import IMAGE_PYTHON
 
 pytestmark = pytest.mark.extended
 
@@ -37,7 +38,7 @@ UTILITIES = "awk bash cat chmod cp find grep install mkdir printenv rm sed sh sh
 STAND_IN = """#!/bin/bash
 if [[ $2 == venv ]]; then
   folder=${@: -1}
-  mkdir -p $folder/bin $folder/lib/python3.11/site-packages
+  mkdir -p $folder/bin $folder/lib/python{PYTHON}/site-packages
   for name in pip python uv; do cp $0 $folder/bin/$name; done
 fi
 [[ $0 =~ /(pip|uv)$ && ! $* =~ --no-index|--no-build-isolation ]] || exit 0
@@ -77,8 +78,8 @@ def write_base(context: Path) -> None:
             copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(library, copy)
     (context / "root/usr/bin").mkdir(parents=True)
-    for name in ("apt-get", "ensemble-runtime", "python", "python3", "python3.11"):
-        (context / "root/usr/bin" / name).write_text(STAND_IN)
+    for name in ("apt-get", "ensemble-runtime", "python", "python3", f"python{IMAGE_PYTHON}"):
+        (context / "root/usr/bin" / name).write_text(STAND_IN.replace("{PYTHON}", IMAGE_PYTHON))
         (context / "root/usr/bin" / name).chmod(0o755)
     (context / "Dockerfile").write_text("FROM scratch\nCOPY root /\nENV PATH=/usr/bin:/bin\n")
 

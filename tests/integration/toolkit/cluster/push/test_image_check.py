@@ -20,7 +20,6 @@ from support.testbed import enclosure
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.image_python,  # its tier builds the layers that the test needs
     pytest.mark.timeout(3600),
     pytest.mark.skipif(enclosure.missing() is not None, reason="this machine cannot build and run images"),
 ]

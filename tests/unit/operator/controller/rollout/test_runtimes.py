@@ -28,6 +28,7 @@ from support.simulated_cluster import (
 pytestmark = pytest.mark.lengthy
 WEB = "web"
 OLD, NEW = "runtime:1-full", "runtime:2-full"
+NEW_VERSIONS = '["python==3.14", "scikit-learn==1.10.0"]'
 UNSUPPORTED_RELEASE = OLDEST_SUPPORTED_RELEASE - 1
 
 
@@ -83,8 +84,12 @@ def get_pod_runtime(cluster: SimulatedCluster) -> Body:
 
 
 def set_training_version(cluster: SimulatedCluster, pin: str) -> None:
+    edit_model(cluster, {"trainedWith": [pin]})
+
+
+def edit_model(cluster: SimulatedCluster, fields: Body) -> None:
     members = copy.deepcopy(cluster.get_ensemble(WEB)["spec"]["members"])
-    members[0]["model"]["trainedWith"] = [pin]
+    members[0]["model"] |= fields
     edit(cluster, members=members)
 
 
@@ -159,6 +164,40 @@ def test_failed_upgrade_is_rolled_back_and_blocks_no_later_change(cluster: Simul
 
     upgrade(cluster, "2")
     edit(cluster, restartedAt="2")
+    assert get_status(cluster) == {"state": "Current", "images": [NEW]}
+
+
+@pytest.mark.parametrize(
+    ("model", "pin"),
+    [
+        ({"trainedWith": ["cloudpickle==3.1.3", "python==3.11"]}, "python==3.11"),
+        ({"trainedWith": ["scikit-learn==1.9.1"], "requireVersions": True}, "scikit-learn==1.9.1"),
+    ],
+)
+def test_pickles_keep_the_image_that_loads_them(cluster: SimulatedCluster, model: Body, pin: str) -> None:
+    edit_model(cluster, model)
+    before = list_uids(cluster)
+
+    upgrade(cluster, "2", upgrade_runtimes=True, runtime_versions=NEW_VERSIONS)
+    assert get_status(cluster)["state"] == "Outdated"
+    assert pin in get_status(cluster)["blockedBy"]
+    assert list_uids(cluster) == before
+
+    edit(cluster, restartedAt="1")
+    assert list_uids(cluster).isdisjoint(before)
+    edit_model(cluster, {"trainedWith": [*model["trainedWith"], "numpy==2.4.6"]})
+    assert list_images(cluster) == [OLD, OLD]
+
+    edit_model(cluster, {"trainedWith": ["cloudpickle==3.1.3", *json.loads(NEW_VERSIONS)]})
+    assert get_status(cluster) == {"state": "Current", "images": [NEW]}
+
+
+@pytest.mark.parametrize("pins", [["python==3.11"], ["scikit-learn==1.9.1"]], ids=["recorded", "not-required"])
+def test_versions_that_a_model_does_not_need_block_no_upgrade(cluster: SimulatedCluster, pins: list[str]) -> None:
+    edit_model(cluster, {"trainedWith": pins})
+
+    upgrade(cluster, "2", upgrade_runtimes=True, runtime_versions=NEW_VERSIONS)
+
     assert get_status(cluster) == {"state": "Current", "images": [NEW]}
 
 

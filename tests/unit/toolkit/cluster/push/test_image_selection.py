@@ -28,6 +28,7 @@ from ensemblectl.cluster.push.images.selection import ImageOptions, export_conte
 from ensemblectl.util.choices import ImageVariant
 from support.doc_examples import ROOT
 from support.main_job import run
+from support.testbed.pythons import IMAGE_PYTHON
 
 IMAGE_SKLEARN = read_image_versions("onnx")["scikit-learn"]
 ONNX = {"format": "ONNX"}
@@ -59,12 +60,13 @@ def write_manifest(folder: Path, *models: dict[str, Any], **fields: Any) -> tupl
 @pytest.mark.parametrize("variant", ["onnx", "full", "cuda12"])
 def test_shipped_versions_are_those_of_the_lock(variant: str) -> None:
     lock = (ROOT / "requirements" / f"runtime-{variant}.lock").read_text()
-    assert read_data_file(f"{variant}.txt").split() == re.findall(r"^[a-z]\S+", lock, re.MULTILINE), "run `make lock`"
+    expected = [f"python=={IMAGE_PYTHON}", *re.findall(r"^[a-z]\S+", lock, re.MULTILINE)]
+    assert read_data_file(f"{variant}.txt").split() == expected, "run `make lock`"
 
 
 def test_built_images_have_the_extras_and_settings_of_the_runtime_images() -> None:
-    (extras,) = re.findall(r"^IMAGE_EXTRAS := .*,(.*)\)", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    assert set(extras.split()) <= set(COMMON_EXTRAS)
+    (extras,) = re.findall(r"^image_extras=.*\{(.*)\}", (ROOT / "tools" / "lock.sh").read_text(), re.MULTILINE)
+    assert set(extras.split(",")) <= set(COMMON_EXTRAS)
     last_stage = (ROOT / "runtime" / "Dockerfile").read_text().rpartition("\nFROM ")[2]
     for setting in re.findall(r"\b[A-Z_]+=\S+|^(?:USER|ENTRYPOINT) .*", last_stage, re.MULTILINE):
         assert setting in read_data_file("Dockerfile")
@@ -93,7 +95,7 @@ def test_version_in_the_file_stops_the_push_before_the_upload(tmp_path: Path, mo
         ([ONNX], "gs://a", "extra 'gcs'.*--build-image"),
         ([ONNX | {"uri": "gs://a/b"}], "s3://a", "extra 'gcs'"),
         ([{"format": "AutoGluon", "allowPickle": True}], "s3://a", "extra 'autogluon'"),
-        ([pickled("cloudpickle==3.0", "python==3.13")], "s3://a", "python 3.13.*python 3.11"),
+        ([pickled("cloudpickle==3.0", "python==3.13")], "s3://a", "python 3.13.*python 3.14"),
         ([PROGRAM | {"trainedWith": ["jellyfish==1.3.0"]}], "s3://a", "needs jellyfish"),
         ([program("torch==2.8.0")], "s3://a", "needs torch"),
         ([pickled("scikit-learn==1.5.2"), pickled("scikit-learn==1.6.1")], "s3://a", "^push: .*same version"),
@@ -111,8 +113,8 @@ def test_unsuitable_image_is_rejected(tmp_path: Path, models: list[Any], destina
         ('"feature_names":["weight_drop","utf8_bytes"]', "3.5.0", True),
         ('"weight_drop":[0.5]', "3.2.0", True),
         ('"offsets":[0,1],"values":[65]', "3.4.1", True),
-        ('"offsets":[0,2],"values":[-61,-68]', "3.4.1", False),
-        ('"weight_drop":[0.5]', "3.3.0", False),
+        ('"offsets":[0,2],"values":[-61,-68]', "3.4.1", True),
+        ('"weight_drop":[0.5]', "3.3.0", True),
         ('"utf8_bytes":[65]', "3.5.0", False),
         ('"trees":[]', "9.0.0", False),
     ],
@@ -162,9 +164,10 @@ def test_existing_image_is_checked_by_its_pods(tmp_path: Path, option: str | Non
     ("model", "python", "present", "absent"),
     [
         (pickled("scikit-learn==1.5.2"), "3.11", ["scikit-learn==1.5.2", "pandas<3", "gcsfs"], "torch"),
+        (pickled("xgboost==3.3.0", "numpy==2.3.0"), IMAGE_PYTHON, ["xgboost-cpu==3.3.0"], "torch"),
         (pickled("xgboost==2.0.3", "python==3.12"), "3.12", ["xgboost==2.0.3", "numpy<2"], "xgboost-cpu"),
         (pickled("cloudpickle==3.0", "python==3.13", "ensemblectl==1"), "3.13", ["cloudpickle"], "ensemblectl"),
-        (ONNX | {"trainedWith": ["jellyfish==1.3.0"]}, "3.11", ["onnxruntime-gpu"], "jellyfish"),
+        (ONNX | {"trainedWith": ["jellyfish==1.3.0"]}, IMAGE_PYTHON, ["onnxruntime-gpu"], "jellyfish"),
     ],
 )
 def test_context_has_the_versions_and_the_project(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +19,7 @@ from ensemblectl.util.manifests.files import read_manifest
 from support.fixed_profiles import pin_plan
 from support.main_job import Workspace
 
-STORED = Path(__file__).parents[2] / "unit" / "stored"
+STORED = Path(__file__).parents[1] / "unit" / "stored"
 RELEASE_7 = ("postprocess", "json", "unbatched", "tensors", "fallbacks", "single-rows", "no-functions", "eager")
 RELEASE_8 = ("planned", "loop", "original", "whole", "whole-files", "batched", "list-of-one")
 RELEASE_9 = (
@@ -43,16 +42,16 @@ FOLDERS = [
 
 pytestmark = [
     pytest.mark.parametrize("saved", FOLDERS),
-    pytest.mark.image_python,  # pickled functions load only on the version of Python that saved them
+    pytest.mark.timeout(900),
 ]
 
 
 @pytest.fixture
-def workspace(saved: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Workspace:
+def workspace(old_programs: Path, saved: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Workspace:
     monkeypatch.setenv("EXAMPLE_API_TOKEN", "fake-token-0000")  # `project-secrets` requires it
     folder = shutil.copytree(saved, tmp_path / saved.name)
     pin_plan(folder / "ensemble.yaml", batch_size=8)
-    return Workspace(Path(sys.executable).with_name("ensemblectl"), folder)
+    return Workspace(old_programs / "ensemblectl", folder)
 
 
 def allow_rounding(value: Any) -> Any:

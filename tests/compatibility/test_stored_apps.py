@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import sys
 from pathlib import Path
 
 import pytest
@@ -16,18 +15,20 @@ from ensemblectl.util.manifests.files import read_manifest
 from support.main_job import Workspace
 from support.saving import sum_metric
 
-APPS = Path(__file__).parents[2] / "unit" / "stored" / "bc5b4e5c" / "apps"
+APPS = Path(__file__).parents[1] / "unit" / "stored" / "bc5b4e5c" / "apps"
 
 pytestmark = [
     pytest.mark.parametrize("name", ["wsgi", "asgi"]),
-    pytest.mark.image_python,  # pickled functions load only on the version of Python that saved them
+    pytest.mark.timeout(900),
 ]
 
 
-def test_recorded_requests_get_the_recorded_responses_from_engines(name: str, tmp_path: Path) -> None:
+def test_recorded_requests_get_the_recorded_responses_from_engines(
+    old_programs: Path, name: str, tmp_path: Path
+) -> None:
     folder = shutil.copytree(APPS / name, tmp_path / name)
     exchanges = json.loads((folder / "exchanges.json").read_text())
-    workspace = Workspace(Path(sys.executable).with_name("ensemblectl"), folder)
+    workspace = Workspace(old_programs / "ensemblectl", folder)
     metrics_port = find_free_port("127.0.0.1")
     with (folder / "ensemble.yaml").open("a") as manifest:
         manifest.write(f"  serving: {{metricsPort: {metrics_port}}}\n")
