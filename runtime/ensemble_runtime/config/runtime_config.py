@@ -41,6 +41,8 @@ from ensemble_runtime.config.verification import Verification
 
 PRIVATE_VARIABLE = "ENSEMBLES_PRIVATE_SERVER"
 """Set if the only client is the command that has started the runtime, which then gets the cause of each error."""
+SEPARATE_CALLS_VARIABLE = "ENSEMBLES_SEPARATE_CALLS"
+"""Set if requests must not share a call of a vectorized function, because checking such a call repeats its rows."""
 
 IN_FLIGHT = 3
 """The batches in flight on a device that overlaps copies with compute: upload, compute and download."""

@@ -124,6 +124,7 @@ class OfflineServer:
         *,
         make_plan: PlanManifest = plan_open_job,
         checks_samples: bool = True,
+        shares_calls: bool = True,
     ) -> None:
         """Profile, plan and start the result of `read_offline_manifest`, call `meanwhile`, and wait for readiness."""
         planned = make_plan(manifest, profiles)
@@ -140,7 +141,11 @@ class OfflineServer:
         log = LogForwarder(filter_log)
         try:
             runtime = RuntimeProcess(
-                _configure_offline_serving(config), log=log.descriptor, tuning=planned.tuning, is_private=True
+                _configure_offline_serving(config),
+                log=log.descriptor,
+                tuning=planned.tuning,
+                is_private=True,
+                shares_calls=shares_calls,
             )
         except BaseException:
             log.close()

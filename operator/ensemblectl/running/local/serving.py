@@ -21,7 +21,7 @@ from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, Serving, 
 from ensemble_runtime.config.capacity.batch_sizes import PROVISIONAL_VARIABLE, Tuning
 from ensemble_runtime.config.capacity.sizes import shared_memory_bound
 from ensemble_runtime.config.rollouts.updates import SNAPSHOTS_VARIABLE
-from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
+from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE, SEPARATE_CALLS_VARIABLE
 from ensemble_runtime.config.serving import EXIT_SECONDS
 from ensemble_runtime.config.transforms.apps import count_app_workers
 from ensemble_runtime.config.transforms.functions import REHEARSAL_VARIABLE
@@ -65,6 +65,7 @@ class RuntimeProcess:
         is_last: bool = False,
         is_private: bool = False,
         is_rehearsal: bool = False,
+        shares_calls: bool = True,
     ) -> None:
         """Start the runtime without waiting for readiness. The port must not be 0.
 
@@ -74,6 +75,7 @@ class RuntimeProcess:
             is_last: See `start_subcommand`.
             is_private: See `PRIVATE_VARIABLE`.
             is_rehearsal: See `REHEARSAL_VARIABLE`.
+            shares_calls: See `SEPARATE_CALLS_VARIABLE`.
         """
         self._config = config
         self._cleanup = ExitStack()
@@ -96,6 +98,8 @@ class RuntimeProcess:
             variables[PRIVATE_VARIABLE] = "1"
         if is_rehearsal:
             variables[REHEARSAL_VARIABLE] = "1"
+        if not shares_calls:
+            variables[SEPARATE_CALLS_VARIABLE] = "1"
         # Tuning later would replace the workers, and any route of a web app may keep state in them.
         if tuning.value is not None and not is_stateful(config) and find_app_options(config) is None:
             variables[PROVISIONAL_VARIABLE] = tuning.value

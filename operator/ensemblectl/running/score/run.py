@@ -152,14 +152,17 @@ class _Run:
     def _score_on_server(self, traits: FunctionTraits) -> None:
         writes_json = self.options.format is ScoreFormat.JSONL
         plan_job = plan_known_job if traits.is_vectorized else plan_single_records
-        with closing(self._start_server(plan_job)) as server:
+        with closing(self._start_server(plan_job, shares_calls=False)) as server:
             model = server.model
             runner = ServerRunner(model, RecordClient(model, self.options.parameters, writes_json=writes_json), traits)
             self._run_stream(RecordStream(runner, model, traits, self.dataset, self.store, self.options, self.ids))
 
-    def _start_server(self, plan_job: Callable[..., OfflinePlan]) -> OfflineServer:
+    def _start_server(self, plan_job: Callable[..., OfflinePlan], *, shares_calls: bool = True) -> OfflineServer:
         rows = _estimate_rows(self.manifest.ensemble.spec, self.dataset, self._weigh_pending_units(), self.options)
-        server = OfflineServer(self.manifest, self.profiles, _warm_up_arrow, make_plan=partial(plan_job, rows=rows))
+        make_plan = partial(plan_job, rows=rows)
+        server = OfflineServer(
+            self.manifest, self.profiles, _warm_up_arrow, make_plan=make_plan, shares_calls=shares_calls
+        )
         self._planned_rate = server.planned_rate
         return server
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import socket
 import threading
 import time
@@ -16,6 +17,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.config.capacity.sizes import row_stride
 from ensemble_runtime.config.outputs import compared_output
+from ensemble_runtime.config.runtime_config import SEPARATE_CALLS_VARIABLE
 from ensemble_runtime.config.transforms.apps import get_graceful_seconds
 from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.errors import EnsembleError
@@ -186,7 +188,7 @@ class WorkerSession:
 
     def can_merge(self) -> bool:
         """Return whether requests may share a call."""
-        return not self.has_stopped_merging
+        return not self.has_stopped_merging and SEPARATE_CALLS_VARIABLE not in os.environ
 
     def stop_merging(self, tensor: str) -> None:
         """Make all workers with these transforms run each request alone, because a tensor depends on its batch."""
