@@ -1365,6 +1365,9 @@ spec:
                         `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
                         output the datatype BYTES and the shape []. One of JSON.
 
+                        - inputs[].nullableText <boolean>: For an output with `encoding`: its values are strings or null,
+                        which CSV and Parquet hold without quotes.
+
                         - inputs[].jsonOnlyKeys <array>: For an input: keys that saved functions read, and that no tensor
                         holds. A table with one is rejected.
 
@@ -1380,6 +1383,9 @@ spec:
                         - outputs[].encoding <string>: Each element is the text of a JSON value, such as a list of objects.
                         `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
                         output the datatype BYTES and the shape []. One of JSON.
+
+                        - outputs[].nullableText <boolean>: For an output with `encoding`: its values are strings or null,
+                        which CSV and Parquet hold without quotes.
 
                         - outputs[].jsonOnlyKeys <array>: For an input: keys that saved functions read, and that no tensor
                         holds. A table with one is rejected.
@@ -1509,6 +1515,9 @@ spec:
                         `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
                         output the datatype BYTES and the shape []. One of JSON.
 
+                        - inputs[].nullableText <boolean>: For an output with `encoding`: its values are strings or null,
+                        which CSV and Parquet hold without quotes.
+
                         - inputs[].jsonOnlyKeys <array>: For an input: keys that saved functions read, and that no tensor
                         holds. A table with one is rejected.
 
@@ -1524,6 +1533,9 @@ spec:
                         - outputs[].encoding <string>: Each element is the text of a JSON value, such as a list of objects.
                         `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
                         output the datatype BYTES and the shape []. One of JSON.
+
+                        - outputs[].nullableText <boolean>: For an output with `encoding`: its values are strings or null,
+                        which CSV and Parquet hold without quotes.
 
                         - outputs[].jsonOnlyKeys <array>: For an input: keys that saved functions read, and that no tensor
                         holds. A table with one is rejected.
@@ -1576,6 +1588,9 @@ spec:
                         - inputs[].encoding <string>: Each element is the text of a JSON value, such as a list of objects.
                         `:predict` and `/invocations` take and return the value itself. An input needs Text columns, and an
                         output the datatype BYTES and the shape []. One of JSON.
+
+                        - inputs[].nullableText <boolean>: For an output with `encoding`: its values are strings or null,
+                        which CSV and Parquet hold without quotes.
 
                         - inputs[].jsonOnlyKeys <array>: For an input: keys that saved functions read, and that no tensor
                         holds. A table with one is rejected.

@@ -16,7 +16,7 @@ from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.transforms.base import ItemSpec
 from ensemble_runtime.data.tables.json_values import JsonText
 from ensemblectl.clients.gateway.files import to_object_array
-from ensemblectl.clients.gateway.inference import InferenceResult, holds_json, join_rows, merge_responses
+from ensemblectl.clients.gateway.inference import Arrays, InferenceResult, holds_json, join_rows, merge_responses
 from ensemblectl.clients.gateway.results import list_rows
 from ensemblectl.clients.gateway.server import ServedModel
 
@@ -122,6 +122,19 @@ def fit_row(row: Mapping[str, Any], specs: Mapping[str, TensorSpec]) -> dict[str
             return None
         outputs[name] = column
     return outputs
+
+
+def unquote_texts(outputs: Arrays, server: ServedModel) -> Arrays:
+    """Return outputs for a CSV or Parquet file, in which those that are strings or null are masked texts."""
+    columns = dict(outputs)
+    for name, column in outputs.items():
+        spec = server.outputs.get(name)
+        if isinstance(spec, ItemSpec) and spec.nullable_text and holds_json(column):
+            values = list_rows(column)
+            # A record may give a value of another type than the sample did. It stays JSON.
+            texts = [value if isinstance(value, str) else str(text) for value, text in zip(values, column, strict=True)]
+            columns[name] = np.ma.masked_array(np.array(texts, np.str_), [value is None for value in values])
+    return columns
 
 
 def _fits_dimension(size: int, declared: int) -> bool:

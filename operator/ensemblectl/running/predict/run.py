@@ -38,6 +38,7 @@ from ensemblectl.clients.gateway.inference import (
     sends_files,
     validate_inputs,
 )
+from ensemblectl.clients.gateway.record_results import unquote_texts
 from ensemblectl.clients.gateway.results import find_output_spec, is_detection, stack_items, to_box_table
 from ensemblectl.clients.gateway.server import ServedModel, resolve_server
 from ensemblectl.clients.gateway.unknown_categories import describe_unknown_categories
@@ -111,6 +112,8 @@ class FilePredictions:
             table, names = to_box_table(self.outputs, self.server, self.names)
         else:
             table, names = self.columns, self.names
+        if file.suffix.lower() in (".csv", ".tsv", ".parquet", ".pq"):
+            table = unquote_texts(table, self.server)
         if self.id_column is None:
             save_outputs(file, table, names)
         else:

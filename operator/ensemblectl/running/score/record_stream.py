@@ -22,7 +22,7 @@ from ensemble_runtime.data.tables.batches import concatenate_columns
 from ensemble_runtime.data.tables.file_records import RecordBatch
 from ensemblectl.clients.gateway.function_calls import UnsendableRecordError
 from ensemblectl.clients.gateway.inference import Arrays, InferenceResult, mask_nan_labels
-from ensemblectl.clients.gateway.record_results import JsonResults, fit_row
+from ensemblectl.clients.gateway.record_results import JsonResults, fit_row, unquote_texts
 from ensemblectl.clients.gateway.server import ServedModel
 from ensemblectl.data.function_records import read_function_records, read_ids
 from ensemblectl.data.ids import IdSchema
@@ -249,6 +249,8 @@ class RecordStream(UnitStream):
             outputs = concatenate_columns(run)
             labels, nan_rows = mask_nan_labels(outputs, self._model)
             outputs |= labels
+            if self._options.format is not ScoreFormat.JSONL:
+                outputs = unquote_texts(outputs, self._model)
             result.nan_rows += len(nan_rows)
             count = len(next(iter(outputs.values())))
         result.scored.append((records.take(slice(count)).keys, outputs))

@@ -23,6 +23,7 @@ from ensemble_runtime.data.tables.table_schema import TableSchema
 from ensemble_runtime.errors import DataError
 from ensemblectl.clients.gateway.explanations import explain_rows, to_columns
 from ensemblectl.clients.gateway.inference import ROW_ERROR_STATUSES, mask_nan_labels, predict
+from ensemblectl.clients.gateway.record_results import unquote_texts
 from ensemblectl.clients.gateway.server import ServedModel
 from ensemblectl.data.file_layout import Item
 from ensemblectl.data.ids import IdSchema
@@ -48,6 +49,7 @@ from ensemblectl.running.score.functions import FunctionTraits
 from ensemblectl.running.score.options import ScoreOptions
 from ensemblectl.running.score.parts import PartStore
 from ensemblectl.running.score.streaming import Job, ScoredBatch, UnitStream
+from ensemblectl.util.choices import ScoreFormat
 
 Arrays = Mapping[str, NDArray[Any]]
 
@@ -220,6 +222,8 @@ class TensorStream(UnitStream):
             labels, nan_rows = mask_nan_labels(outputs, self._model)
             outputs = self._store_large_outputs(batch, start, {**outputs, **labels}, result)
             outputs = {**outputs, **explanations}
+            if self._options.format is not ScoreFormat.JSONL:
+                outputs = unquote_texts(outputs, self._model)
             result.scored.append(({name: key[rows] for name, key in batch.keys.items()}, outputs))
             result.rows += stop - start
             result.nan_rows += len(nan_rows)

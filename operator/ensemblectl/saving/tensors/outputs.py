@@ -23,7 +23,7 @@ from ensemble_runtime.programs.transforms.base import Array
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.reading.columns import find_datatype, merge_shapes
 from ensemblectl.saving.reading.definition import Kind, LiveModel, make_unique
-from ensemblectl.saving.reading.plain_results import Result, is_json_result
+from ensemblectl.saving.reading.plain_results import Result, find_family, is_json_result
 from ensemblectl.saving.reading.sample import TENSOR_NAME, UNLIMITED
 from ensemblectl.saving.running.plain import Flat
 from ensemblectl.saving.tensors.arguments import declare_serialized, name_leaves, round_up
@@ -32,6 +32,7 @@ from ensemblectl.saving.tensors.row_sizes import Shape
 _MIN_LENGTH = 1024
 
 _MAX_OUTPUTS = 64
+_TYPE_FIELDS = ("datatype", "shape", "encoding", "nullable_text")
 
 
 @dataclass(frozen=True)
@@ -191,7 +192,7 @@ def declare_results(results: Sequence[Result], varied: Sequence[Result]) -> list
     for name in names:
         spec = _declare_result(name, results)
         widened = _declare_result(name, [*results, *varied])
-        is_unchanged = (spec.datatype, spec.shape, spec.encoding) == (widened.datatype, widened.shape, widened.encoding)
+        is_unchanged = all(getattr(spec, field) == getattr(widened, field) for field in _TYPE_FIELDS)
         specs.append(spec if is_unchanged else widened)  # synthetic outputs need not be distributions
     return specs
 
@@ -207,11 +208,26 @@ def _needs_json(arrays: Sequence[Array]) -> bool:
     return has_some_scalars or has_some_booleans or any(map(is_json_result, arrays))
 
 
+def _has_texts_and_nulls(arrays: Sequence[Array]) -> bool:
+    others = [array for array in arrays if not _is_null(array)]
+    has_only_texts = all(array.ndim == 0 and find_family(array) == "text" for array in others)
+    return has_only_texts and 0 < len(others) < len(arrays)
+
+
+def _is_null(array: Array) -> bool:
+    """Return whether a result is None, or NaN, which is how pandas spells a missing string."""
+    if is_json_result(array):
+        return bool(array.item() == "null")
+    return array.ndim == 0 and array.dtype.kind == "f" and math.isnan(array.item())
+
+
 def _declare_result(name: str, results: Sequence[Result]) -> ItemSpec:
     arrays = [result[name] for result in results]
     values = [result.parts[name] for result in results]
     are_lists = all(isinstance(value, list) for value in values)
     has_unknown_elements = are_lists and not any(array.size for array in arrays)
+    if _has_texts_and_nulls(arrays):  # no tensor holds a null
+        return _declare_json(name).model_copy(update={"nullable_text": True})
     if has_unknown_elements or _needs_json(arrays):
         return _declare_json(name)
     try:

@@ -43,6 +43,9 @@ class ItemSpec(TensorSpec):
         "Each element is the text of a JSON value, such as a list of objects. `:predict` and `/invocations` take and "
         "return the value itself. An input needs Text columns, and an output the datatype BYTES and the shape []."
     )
+    nullable_text: bool | None = optional(
+        "For an output with `encoding`: its values are strings or null, which CSV and Parquet hold without quotes."
+    )
     json_only_keys: tuple[str, ...] | None = optional(
         "For an input: keys that saved functions read, and that no tensor holds. A table with one is rejected.",
         min_length=1,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -14,7 +15,7 @@ from typer.testing import CliRunner
 
 import ensemblectl
 from ensemblectl.cli.main import app
-from ensemblectl.running.score import record_stream
+from ensemblectl.running.score import functions, record_stream
 
 FIRST_ID = 2**53 + 1
 REJECTED, CRASHING = -1.0, -2.0
@@ -119,6 +120,20 @@ def test_function_with_side_effects_is_not_bisected(score, saved):
     assert read_bad_rows() == list(range(len(calls[0])))
 
 
+@pytest.mark.parametrize("format", ["parquet", "csv", "jsonl"])
+def test_text_that_may_be_missing_has_no_quotes(score, format):
+    orders = make_orders(4).assign(zip=["01234", None, 'the "old" town', "Zürich"])
+
+    score(orders, "--format", format, file="orders.parquet")
+
+    readers = {
+        "parquet": pd.read_parquet,
+        "csv": partial(pd.read_csv, dtype={"zip": str}),
+        "jsonl": partial(pd.read_json, lines=True, dtype={"zip": str}),
+    }
+    pd.testing.assert_series_equal(readers[format](f"out/part-000000.{format}").zip, price(orders).zip)
+
+
 def test_nan_in_a_result_leaves_its_other_values(score):
     orders = make_orders(10)
     orders.loc[3, "amount"] = np.nan
@@ -139,3 +154,15 @@ def test_expensive_function_continues_on_a_server(score, monkeypatch):
     pd.testing.assert_frame_equal(pd.read_parquet("out").drop(columns="row"), price(orders), check_dtype=False)
     assert sorted(order for call in calls for order in call) == orders.order.tolist()
     assert summary["plannedRowsPerSecond"] > 0
+
+
+def test_batches_that_meet_in_a_worker_are_not_repeated(score, monkeypatch):
+    monkeypatch.setattr(record_stream, "_DIRECT_SECONDS", 0)
+    monkeypatch.setattr(record_stream, "_CHEAP_ROW_SECONDS", 0)
+    monkeypatch.setattr(record_stream.BatchSizer, "record", lambda *_: None)
+    monkeypatch.setattr(functions, "_MIN_THREADS", 32)
+    orders = make_orders(2000)
+
+    _, calls = score(orders)
+
+    assert sorted(order for call in calls for order in call) == orders.order.tolist()
