@@ -21,4 +21,5 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def old_programs() -> Path:
     """The `bin` folder of an environment with the Python and the libraries of the stored folders."""
-    return provide_old_environment("torch", "fastapi", "flask")
+    # A member's DataFrame has other dtypes in pandas 3, so a replica would reject it as different from its sample.
+    return provide_old_environment("torch", "fastapi", "flask", "pandas==2.3.3")

@@ -90,7 +90,7 @@ def test_catboost_gets_booleans_integers_and_null_as_it_learned_them(as_strings,
     rows = FRAME[["debt", "owner", "rooms"]]
     if as_strings:  # it learns "True", "1.0" and "nan"
         rows = rows.assign(rooms=rows["rooms"].where(rows["rooms"] != 2))
-    trained_on = rows.astype({"owner": str, "rooms": str}) if as_strings else rows
+    trained_on = rows.assign(owner=rows["owner"].map(str), rooms=rows["rooms"].map(str)) if as_strings else rows
     model = train_catboost(trained_on)
     rows.to_csv("rows.csv", index=False)
     served = init_table(save(model, tmp_path), *options)
