@@ -43,6 +43,8 @@ from ensemble_runtime.server.shm.transform_channel import (
 
 _NO_RECORD = InferenceOutcome(OutcomeKind.BAD_ITEM, {})
 """The outcome of a response that is not a prediction. The analysis and the prediction log skip it."""
+_CHECKS_PER_SECOND = 500
+_MAX_CHECK_SECONDS = 1.0
 
 
 class AppScheduler(RecordScheduler):
@@ -57,6 +59,7 @@ class AppScheduler(RecordScheduler):
         self._app = app
         self._calls: dict[tuple[WorkerConnection, int], Task] = {}
         """The task that holds the rows of each call of cells, by its worker and its thread."""
+        self._next_check = 0.0
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -127,9 +130,16 @@ class AppScheduler(RecordScheduler):
 
     # -- time limits ---------------------------------------------------------------------------------------------------
 
+    def _list_due_jobs(self, now: float) -> list[Job]:
+        """Thousands of requests may wait for another service, so the more there are, the rarer is their check."""
+        if now < self._next_check:
+            return []
+        self._next_check = now + min(_MAX_CHECK_SECONDS, len(self.jobs) / _CHECKS_PER_SECOND)
+        return [job for job in self.jobs.values() if self._is_due(job, now)]
+
     def _is_due(self, job: Job, now: float) -> bool:
         if job.lease.on_piece is None:
-            return super()._is_due(job, now)
+            return job.is_due(now)
         serving = job.pipeline.config.serving
         task = job.tasks[0] if job.tasks else None
         if task is None or task.worker is None or task.number > self._table.started_task[task.worker.worker]:

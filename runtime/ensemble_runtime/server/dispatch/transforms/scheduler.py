@@ -172,7 +172,7 @@ class TaskScheduler(ABC):
 
     def _watch(self) -> None:
         now = self._loop.time()
-        for job in [job for job in self.jobs.values() if self._is_due(job, now)]:
+        for job in self._list_due_jobs(now):
             if job.lease in self.jobs:  # the response to an earlier one may have cancelled it
                 self._expire(job, now)
         has_watched_workers = self._watch_workers(now)
@@ -180,8 +180,8 @@ class TaskScheduler(ABC):
         if self._is_watching:
             self._loop.call_later(_WATCH_SECONDS, self._watch)
 
-    def _is_due(self, job: Job, now: float) -> bool:
-        return job.is_due(now)
+    def _list_due_jobs(self, now: float) -> list[Job]:
+        return [job for job in self.jobs.values() if job.is_due(now)]
 
     def _expire(self, job: Job, now: float) -> None:
         is_predicting = any(task.is_predicting for task in self._list_awaited_tasks(job))
