@@ -163,9 +163,9 @@ def test_predict_carries_all_columns_of_a_csv_file(service, tmp_path):
     invoke("predict", url, "--data", tmp_path / "in.csv", "--id", "key", "--save", tmp_path / "out.jsonl")
 
     lines = read_lines(tmp_path / "out.jsonl")
-    records = [
-        {"zip": "01234", "ticket": "table 0", "flow_rate": 0.5, "count": 7},
-        {"zip": "99999", "ticket": "table 1", "flow_rate": None, "count": None},
+    records = [  # a key of the sample gets its own spelling
+        {"zip": "01234", "ticket": "table 0", "Flow Rate": 0.5, "count": 7},
+        {"zip": "99999", "ticket": "table 1", "Flow Rate": None, "count": None},
     ]
     assert_carried(echo, "table", records, [line["record"] for line in lines])
     assert [line["key"] for line in lines] == ["007", "008"]
@@ -174,10 +174,10 @@ def test_predict_carries_all_columns_of_a_csv_file(service, tmp_path):
 def test_python_api_carries_any_json_and_repeats_no_record(service):
     echo = service[0]
     records = draw_records("python", 600)
-    frame = pd.DataFrame({"zip": ["01234", None], "ticket": ["frame 0", "frame 1"], "id": [2**53 + 1, 7]})
+    rows = [{"zip": "01234", "ticket": "frame 0", "id": 2**53 + 1}, {"zip": None, "ticket": "frame 1", "id": 7}]
     with Ensemble.load(echo.manifest) as ensemble:
         assert_carried(echo, "python", records, ensemble.predict(records)["record"])
-        assert_carried(echo, "frame", frame.to_dict("records"), ensemble.predict(frame)["record"])
+        assert_carried(echo, "frame", rows, ensemble.predict(pd.DataFrame(rows))["record"])
         with pytest.raises(EnsembleError, match="may have taken effect"):
             ensemble.predict([{"ticket": "once kill"}])
     assert echo.count_tickets("once") == {"once kill": 1}

@@ -30,7 +30,7 @@ def test_exception_fails_only_its_request_and_the_log_has_the_traceback(tmp_path
         return (lengths + frame["count"].fillna(0)).to_numpy(float)[:, None]
 
     def describe(outputs, frame):
-        return {"value": outputs["m"], "count": frame["count"].astype(str)}
+        return {"value": outputs["m"], "count": frame["count"].map(str)}
 
     report = ensemblectl.save(
         tmp_path / "words", {"m": (MODEL, look_up)}, describe, data=TABLE, batched=True, verify=False

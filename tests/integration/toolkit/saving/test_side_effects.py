@@ -166,10 +166,12 @@ def test_alert_that_only_a_synthetic_record_causes_is_not_sent(tmp_path, audit_s
     assert any("socket for a synthetic input" in warning for warning in report.warnings)
 
 
-def test_project_that_prints_into_a_file_of_its_import_has_side_effects(tmp_path):
+@pytest.mark.parametrize("is_in_project", [True, False])
+def test_project_that_prints_into_a_file_of_its_import_has_side_effects(tmp_path, is_in_project):
     project = Project(tmp_path / "project")
-    source = """
-        log = open("decisions.txt", "a")
+    name = "decisions.txt" if is_in_project else str(tmp_path / "decisions.txt")
+    source = f"""
+        log = open({name!r}, "a")
         def predict(record):
             print(record["customer"], file=log, flush=True)
             return record["a"]
@@ -178,8 +180,9 @@ def test_project_that_prints_into_a_file_of_its_import_has_side_effects(tmp_path
     project.write_records("records.jsonl", RECORDS)
     assert "decisions.txt" in project.save(tmp_path / "saved", "--no-verify")
     assert read_spec(tmp_path / "saved/ensemble.yaml")["transforms"][0]["options"]["sideEffects"]
-    decisions = (project.root / "decisions.txt").read_text().split()
-    assert (set(decisions), len(decisions)) == (CUSTOMERS, len(CUSTOMERS) + 1)  # one is repeated, to find state
+    assert not (project.root / "decisions.txt").exists()
+    if not is_in_project:
+        assert_saved_within_two_runs((tmp_path / "decisions.txt").read_text().split())
 
 
 class Journal:

@@ -326,6 +326,6 @@ def test_functions_that_take_a_file_are_profiled_on_a_stored_record(tmp_path):
         tmp_path / "files", {"net": (segment, read_rows)}, encode_mask, data=records, verify=False
     )
 
-    profile = _measure_transforms(read_manifest(report.manifest).ensemble.spec, None)
+    profile = _measure_transforms(read_manifest(report.manifest).ensemble.spec, None, quiet=True)
 
     assert profile.transform.rows == 3

@@ -46,7 +46,7 @@ def plan_on_gpu(folder, mib_per_letter, **serving):
     )
     spec = read_manifest(report.manifest).ensemble.spec
     member = Profile("0" * 64, "A100", "FP32", (Point(32, 1.0, MIB),))
-    profiles = build_table([_measure_transforms(spec, None), member])
+    profiles = build_table([_measure_transforms(spec, None, quiet=True), member])
     return make_plan(build_problem(spec, {"m": "0" * 64}, [GPU], profiles, local_cores=2)).transform
 
 
