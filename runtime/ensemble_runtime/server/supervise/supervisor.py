@@ -23,6 +23,7 @@ from ensemble_runtime.config import DeviceKind, Member, ModelSource, RuntimeConf
 from ensemble_runtime.config.capacity.batch_sizes import PROVISIONAL_VARIABLE, Tuning
 from ensemble_runtime.config.capacity.sharding import expand_config
 from ensemble_runtime.config.explanation import BACKGROUND_KEY
+from ensemble_runtime.config.runtime_config import PRIVATE_VARIABLE
 from ensemble_runtime.config.serving import EXIT_SECONDS
 from ensemble_runtime.config.transforms.apps import count_app_workers, get_graceful_seconds
 from ensemble_runtime.config.transforms.functions import REPLICA_VARIABLE
@@ -67,6 +68,7 @@ from ensemble_runtime.server.supervise.processes import (
     startup_error,
 )
 from ensemble_runtime.server.supervise.program_server import ProgramServer
+from ensemble_runtime.server.supervise.throttle import LoadThrottle
 from ensemble_runtime.server.supervise.training_versions import (
     add_file_versions,
     check_required_versions,
@@ -80,6 +82,7 @@ from ensemble_runtime.server.supervise.transform_workers import (
     is_worker_needed,
     kill_children,
     list_ending_pids,
+    list_loading_pids,
     read_load_error,
     reconcile_worker_sets,
     record_transform_exit,
@@ -235,6 +238,7 @@ class Supervisor:
         self._spare_channel: socket.socket | None = None
         self._fork_server_ready = False
         self._unannounced = UnannouncedExits()
+        self._throttle = LoadThrottle()
         self._unserved = False
         """Whether some member has no worker now."""
         self._stopping, self._kill_at = False, 0.0
@@ -276,10 +280,19 @@ class Supervisor:
             self._reap()
             if self.updater is not None and self._started and not self._stopping:
                 self.updater.step()
+                self._throttle_tuning(self.updater.tuning_worker_set)
             if self._dead_gateways and not self._records[COMBINER].pid and not self._list_orphaned_pids():
                 self._recover_dead_gateways()
             if self._stopping and self._has_stopped():
                 return 0
+
+    def _throttle_tuning(self, worker_set: int | None) -> None:
+        """The only client of a private server keeps it busy, and waits for the end of all its requests."""
+        pids = []
+        if worker_set is not None and PRIVATE_VARIABLE not in os.environ:
+            pids = list_loading_pids(self.arena, worker_set, self._records, self._program_servers)
+        table = self.arena.transforms
+        self._throttle.step(pids, time.monotonic(), has_waiting_requests=sum(table.requests) > table.count)
 
     def _has_stopped(self) -> bool:
         """Return whether the gateways have drained, and the saved functions have ended, or their time is over."""
@@ -551,7 +564,7 @@ class Supervisor:
                 return
             role = next((role for role, record in self._records.items() if record.pid == pid), None)
             if os.WIFSTOPPED(status) or os.WIFCONTINUED(status):
-                if role is not None:
+                if role is not None and pid not in self._throttle.stopped_pids:
                     self._records[role].stopped = time.monotonic() if os.WIFSTOPPED(status) else None
             elif role is None:
                 self._unannounced.record(pid, status, self._records)

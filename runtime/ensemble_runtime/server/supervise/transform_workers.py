@@ -101,6 +101,17 @@ def list_ending_pids(arena: Arena, workers: Iterable[int]) -> list[int]:
     return pids if pids and find_functions_options(arena.config) is not None else []
 
 
+def list_loading_pids(
+    arena: Arena, worker_set: int, records: Mapping[str, ProcessRecord], servers: Sequence[ProgramServer]
+) -> list[int]:
+    """Return the processes of a set that are not ready yet."""
+    table = arena.transforms
+    roles = [format_transform_role(worker) for worker in table.list_set(worker_set) if not table.ready[worker]]
+    if servers and not servers[worker_set].is_ready:
+        roles.append(servers[worker_set].role)
+    return [records[role].pid for role in roles if records[role].pid]
+
+
 def demote_crashed_engine(arena: Arena, worker_set: int, status: int) -> bool:
     """Demote the engines that a process of a set was trying when it exited, and return whether there were any."""
     has_demoted = False

@@ -176,9 +176,16 @@ class Updater:
         """Find the members whose autotuning was postponed. Call this once all cells have loaded."""
         pairs = zip(self._arena.config.cells, self._arena.list_tuning_caches(0), strict=True)
         self._postponed = {cell.member for cell, cache in pairs if cache.is_postponed()}
-        delay = 0.0 if self.config.in_place else _TUNING_DELAY_SECONDS  # in place, tuning takes only one core
+        delay = 0.0 if self.config.in_place else _TUNING_DELAY_SECONDS  # see `throttle`
         self._tuning_due = time.monotonic() + delay
         self._publish()
+
+    @property
+    def tuning_worker_set(self) -> int | None:
+        """The set of transform workers that loads the postponed engines now, if one does."""
+        pending = self._versions.pending
+        is_tuning = self._attempt is not None and self._attempt.version is None and bool(self.config.in_place)
+        return pending.worker_set if is_tuning and pending is not None else None
 
     def step(self) -> None:
         """Read the file, advance the next version, and drop the retired ones that have no open request."""
