@@ -23,6 +23,8 @@ _HOUSEKEEPING_MODULES = (
 """These inspect the machine, compile, fill a cache of downloads, or manage a pool of processes."""
 # fmt: on
 _LOGGING_PACKAGES = frozenset(("logging", "loguru", "structlog"))
+_INTROSPECTION_EVENTS = frozenset(("builtins.id", "object.__getattr__", "sys._getframe"))
+"""The observers' own trace functions cause these in every call of the user's code, whenever they read `f_code`."""
 
 AuditHandler = Callable[[str, tuple[Any, ...]], None]
 """Gets the name and the arguments of an event, in the thread that has caused it."""
@@ -56,10 +58,14 @@ def hide_audit_events() -> Iterator[None]:
 @cache
 def _add_hook() -> None:
     # The hook outlives the variables of this module, which Python clears when it exits.
-    sys.addaudithook(partial(_dispatch_event, _handlers))
+    sys.addaudithook(partial(_dispatch_event, _handlers, _INTROSPECTION_EVENTS))
 
 
-def _dispatch_event(handlers: list[AuditHandler], event: str, arguments: tuple[Any, ...]) -> None:
+def _dispatch_event(
+    handlers: list[AuditHandler], ignored: frozenset[str], event: str, arguments: tuple[Any, ...]
+) -> None:
+    if event in ignored:
+        return
     for handler in handlers.copy():
         if not getattr(_thread, "is_hidden", False):
             handler(event, arguments)

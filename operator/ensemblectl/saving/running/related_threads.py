@@ -20,6 +20,10 @@ from ensemblectl.saving.packing.audit import list_calling_frames
 
 _START_EVENTS = ("_thread.start_new_thread", "_thread.start_joinable_thread")
 _SUBMITTING_CODE = frozenset((queue.Queue.put.__code__, asyncio.BaseEventLoop.call_soon_threadsafe.__code__))
+SUBMITTING_MODULES = frozenset(("queue", "asyncio.base_events"))
+"""`handle_call` needs only the calls of their functions."""
+SUBMITTING_METHODS = frozenset(("put", "put_nowait"))
+"""`handle_compiled_call` needs only these."""
 
 
 class RelatedThreads:
@@ -56,14 +60,17 @@ class RelatedThreads:
             if isinstance(thread, threading.Thread):
                 self._threads.add(thread)
 
-    def handle_call(self, frame: FrameType, event: str, function: Any) -> None:
+    def handle_call(self, frame: FrameType) -> None:
         """Add a queue or an event loop to which a related thread submits work."""
-        if event == "call" and frame.f_code in _SUBMITTING_CODE:
-            channel = frame.f_locals["self"]
-        elif event == "c_call" and type(getattr(function, "__self__", None)) is queue.SimpleQueue:
-            channel = function.__self__
-        else:
-            return
+        if frame.f_code in _SUBMITTING_CODE:
+            self._add_channel(frame.f_locals["self"])
+
+    def handle_compiled_call(self, function: Any) -> None:
+        """Like `handle_call`, for the queue of a `ThreadPoolExecutor`."""
+        if type(getattr(function, "__self__", None)) is queue.SimpleQueue:
+            self._add_channel(function.__self__)
+
+    def _add_channel(self, channel: object) -> None:
         if self.is_related():
             self._channels[id(channel)] = channel
 

@@ -28,7 +28,7 @@ from ensemblectl.saving.packing.audit import (
     list_calling_frames,
     receive_audit_events,
 )
-from ensemblectl.saving.running.related_threads import RelatedThreads
+from ensemblectl.saving.running.related_threads import SUBMITTING_METHODS, SUBMITTING_MODULES, RelatedThreads
 
 WRITE_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_TRUNC | os.O_EXCL
 _SENDS = "sends data over a socket"
@@ -49,9 +49,9 @@ _EFFECTS = {
 _WRITING_METHODS = frozenset(("send", "sendall", "write", "writelines"))
 _DATABASE_METHODS = frozenset(("execute", "executemany", "executescript", "produce"))
 # fmt: off
-_COMPILED_CLIENTS = frozenset((
+_COMPILED_CLIENTS = (
     "MySQLdb", "asyncpg", "cimpl", "confluent_kafka", "grpc", "oracledb", "psycopg", "psycopg2", "pyodbc",
-))
+)
 """Their sockets are not Python's, so any call of them counts."""
 # fmt: on
 
@@ -130,15 +130,21 @@ class SideEffectWatch:
                 self._temporary.add(path)
 
     def _handle_call(self, frame: FrameType, event: str, function: Any) -> None:
-        self._threads.handle_call(frame, event, function)
+        """A forest makes thousands of calls for one record, so names rule most of them out at once."""
         if event == "call":
-            self._check_package(frame.f_globals.get("__name__"))
+            module = str(frame.f_globals.get("__name__"))
+            if module in SUBMITTING_MODULES:
+                self._threads.handle_call(frame)
+            elif module.startswith(_COMPILED_CLIENTS):
+                self._check_package(module)
         elif event in ("c_call", "c_return"):
             name = function.__name__
             if name in _WRITING_METHODS:
                 self._check_stream(function.__self__)
             elif name in _DATABASE_METHODS:
                 self._check_statement(function.__self__, has_returned=event == "c_return")
+            elif name in SUBMITTING_METHODS:
+                self._threads.handle_compiled_call(function)
 
     def _check_package(self, module: object) -> None:
         package = str(module).partition(".")[0]

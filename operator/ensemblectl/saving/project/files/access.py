@@ -234,13 +234,13 @@ class AccessRecorder:
         if code is _ENVIRONMENT_READER:
             self._add_variable(frame)
             return None
-        if frame.f_globals.get("__name__") == _DIVERSION:
-            return None
         caller = frame.f_back
         is_own = is_user_source(code.co_filename)
         if not is_own and (caller is None or not is_user_source(caller.f_code.co_filename)):
             if code.co_name in _LOADING_FUNCTIONS and _get_package(frame) in _COMPILED_LOADERS:
                 self._add_values(frame.f_locals.values(), is_passed=True)
+            return None
+        if frame.f_globals.get("__name__") == _DIVERSION:
             return None
         place = code if is_own or caller is None else (caller.f_code, caller.f_lasti)
         self._inspections[place] += 1
