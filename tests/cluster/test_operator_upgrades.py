@@ -15,7 +15,7 @@ import yaml
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.manifests.pod import SAFE_TO_EVICT
 from ensemble_operator.manifests.transforms import get_transform_key
-from support.releases import PREVIOUS_RELEASE, RELEASE_10, SUPPORTED_RELEASES, extract_release
+from support.releases import PREVIOUS_RELEASE, RELEASE_10, extract_release
 from support.testbed.history import Recording, count_fewest_endpoints, get_ready_endpoints
 from support.testbed.kwok import Kwok, gpu_node
 from support.testbed.operating import ENSEMBLES, Operator, Space, ensemble, is_ready, profile
@@ -126,13 +126,10 @@ def apply_project(space: Space) -> None:
     space.plane.admin.apply(body)
 
 
-def test_upgrade_through_the_previous_release_keeps_cpu_pods(
-    space: Space, previous: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_upgrade_and_downgrade_keep_cpu_pods(space: Space, previous: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     space.profiles("a", "b", device_type="cpu-1", memory_mib=100)
     pods: set[str] = set()
-    oldest = extract_release(SUPPORTED_RELEASES[9], tmp_path)
-    with running(space, oldest, oldest / "crds", monkeypatch):
+    with running(space, previous, previous / "crds", monkeypatch):
         for name, replicas in (("one", 1), ("two", 2)):
             body = ensemble(name, space.namespace, devices={"kinds": ["CPU"]}, replicas=replicas)
             for member in body["spec"]["members"]:
@@ -141,10 +138,8 @@ def test_upgrade_through_the_previous_release_keeps_cpu_pods(
             pods |= wait_for_ready_pods(space, name, replicas)
         apply_project(space)
         pods |= wait_for_ready_pods(space, "project", 1)
-    (project,) = space.pods("project")
-    assert int(project["spec"]["containers"][0]["resources"]["requests"]["cpu"]) > 2, "today's default is smaller"
 
-    for version in (previous, ROOT, previous):
+    for version in (ROOT, previous):
         with running(space, version, version / "crds", monkeypatch):
             assert {pod["metadata"]["uid"] for pod in space.pods()} == pods
             assert len(space.items("pods")) == len(pods)

@@ -11,10 +11,10 @@ import pytest
 ROOT = Path(__file__).parents[2]
 PREVIOUS_RELEASE = "bc5b4e5c"
 PREVIOUS_VERSION = "0.10.0"
-SUPPORTED_RELEASES = {9: "ce7b9f9c", 10: "bc5b4e5c"}
+SUPPORTED_RELEASES = {10: "bc5b4e5c"}
 """The commits of the releases whose runtimes the operator builds pods for; see `api.runtime_releases`."""
-UNSUPPORTED_RELEASE = "72232c88"
-"""The last release, 0.8.0, whose pods only keep serving."""
+UNSUPPORTED_RELEASE = "ce7b9f9c"
+"""The last release, 0.9.0, whose pods only keep serving."""
 RELEASE_10 = "bc5b4e5c"
 """The first release with the eviction webhook."""
 RELEASE_4 = "a490328a"

@@ -17,36 +17,26 @@ from fnmatch import fnmatchcase
 from ensemble_operator.api.ensemble import EnsembleSpec
 
 CURRENT_RELEASE = 11
-OLDEST_SUPPORTED_RELEASE = 9
+OLDEST_SUPPORTED_RELEASE = 10
 """Pods of an older runtime keep serving, but get no edits."""
-OLDEST_SUPPORTED_VERSION = "0.9.0"
+OLDEST_SUPPORTED_VERSION = "0.10.0"
 RUNTIME_TOO_OLD = "RuntimeTooOld"
 """The reason of a condition, if a runtime rejects what a later release has added."""
 
 NEWER_FIELDS: Mapping[str, int] = {
     "members.precision=TF32": 11,
     "serving.accessLog": 11,
-    "transforms.options.app": 10,
     "transforms.options.app.drainMs": 11,
     "transforms.options.app.method": 11,
     "transforms.options.app.threads": 11,
     "transforms.options.app.timeoutMs": 11,
     "transforms.options.app.workers": 11,
-    "transforms.options.discardWrites": 10,
-    "transforms.options.externalPaths": 10,
     "transforms.options.gpu.busyMs": 11,
     "transforms.options.gpuTolerance": 11,
     "transforms.options.inputs.nullableText": 11,
     "transforms.options.modules": 11,
     "transforms.options.outputs.nullableText": 11,
-    "transforms.options.sideEffects": 10,
-    "transforms.options.stateful": 10,
-    "transforms.options.timeZone": 10,
-    "transforms.options.variables": 10,
-    "transforms.options.requiredVariables": 10,
     "transforms.options.writablePaths": 11,
-    "transforms.options.writesFolder": 10,
-    "transforms.options.writtenPaths": 10,
 }
 """The first release whose runtime accepts a part of the spec.
 

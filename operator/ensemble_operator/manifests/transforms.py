@@ -175,8 +175,6 @@ def _describe_record_workers(
             idle_worker_bytes=_FORKED_WORKER_BYTES + record_bytes,
         )
 
-    # The scheduler does not know a pod's runtime, and that of 0.9.0 runs neither a rule nor a batch in place.
-    suits_all_runtimes = options.reads_members and not options.batched
     forks_for_waiting = waits_alone and bool(shared_bytes)
     waiting_workers = _MAX_WAITING_WORKERS if forks_for_waiting else IN_FLIGHT
     if is_stateful(spec) or (stage.has_fixed_workers and not forks_for_waiting):
@@ -185,7 +183,7 @@ def _describe_record_workers(
         stage,
         holds_worker=True,
         max_waiting_workers=min(waiting_workers, waiting_bytes // stage.worker_bytes),
-        allows_in_place=allows_in_place(spec) and (stage.is_local or suits_all_runtimes),
+        allows_in_place=allows_in_place(spec),
         shares_calls=not options.predict,
     )
 

@@ -85,7 +85,7 @@ def queue_rows(config: RuntimeConfig) -> int:
 
 
 def count_short_queue_rows(config: RuntimeConfig) -> int:
-    """Like `queue_rows`, without the higher cap of a table. Release 4 and earlier size every queue this way."""
+    """Like `queue_rows`, without the higher cap of a table."""
     return _count_queue_rows(config, _MAX_QUEUE_ROWS)
 
 

@@ -407,7 +407,7 @@ def _next_power_of_two(value: int) -> int:
 def fit_default_queue(config: RuntimeConfig) -> RuntimeConfig:
     """Return the configuration with a shorter queue, if /dev/shm is too small for the default one of a table.
 
-    The operator of release 4, or a user's `--shm-size`, may have sized it for the shorter queue.
+    A user's `--shm-size` may have sized it for the shorter queue.
     """
     expanded = expand_config(config)
     rows = count_short_queue_rows(expanded)

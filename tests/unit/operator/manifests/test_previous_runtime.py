@@ -137,7 +137,7 @@ def test_every_new_field_of_the_runtime_is_declared(release: int, report: Body) 
 
     declared = {field for field, first in NEWER_FIELDS.items() if first > release} | OPERATOR_FIELDS
     children = tuple(f"{field}{separator}" for field in declared for separator in ".=")
-    assert ("transforms.options.sideEffects" in added) == (release == 9)
+    assert "transforms.options.writablePaths" in added
     assert {path for path in added - declared if not path.startswith(children)} == set()
 
 
