@@ -97,7 +97,7 @@ def _throughput(findings: Findings) -> str:
     return (
         f"[bold]Throughput[/]: {measured:,.0f} images/s over HTTP, with the client on this machine.\n"
         f"The plan predicts {plan['rate']:,.0f} images/s for the members alone, "
-        f"{plan['gain']:.2f} times the rate with one worker per member."
+        f"{plan['gain']:.2f} times the rate with one cell per member."
     )
 
 

@@ -270,7 +270,7 @@ def get_host_bytes(cell: Cell, plan: Plan) -> int:
     """Return the host memory of a cell. The weights of a GPU cell pass through host memory."""
     if cell[0].kind is DeviceKind.SIMULATED:
         return SIMULATED_CELL_BYTES
-    if cell[0].kind is DeviceKind.GPU and plan.is_in_place:  # the transform workers have that memory
+    if cell[0].kind is DeviceKind.GPU and plan.is_in_process:  # the transform workers have that memory
         return 0
     stage = plan.open_problem.transform
     if cell[0].kind is DeviceKind.GPU and stage is not None and cell[1] in stage.modules:

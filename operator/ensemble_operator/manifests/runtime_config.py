@@ -73,7 +73,7 @@ def build_local_config(
         predicted_rows_per_second=_get_request_rate(plan),
         verification=spec.verification,
         explanation=spec.explanation,
-        in_place=plan.is_in_place or None,
+        in_place=plan.is_in_process or None,
     )
 
 
@@ -119,7 +119,7 @@ def build_head_config(
         under_load_requests=_compute_under_load_requests(ensemble, plan),
         verification=resolve_verification_in_pod(spec.verification),
         explanation=resolve_explanation_in_pod(spec.explanation),
-        in_place=plan.is_in_place or None,
+        in_place=plan.is_in_process or None,
     )
 
 
@@ -198,7 +198,7 @@ def _build_combination(ensemble: InferenceEnsemble, plan: Plan) -> Combination:
 
 def _list_fused_groups(ensemble: InferenceEnsemble, plan: Plan) -> tuple[tuple[str, ...], ...]:
     """Return the plan's fused groups, without the members that do not run together with the others."""
-    if plan.is_in_place:
+    if plan.is_in_process:
         return ()
     spec = ensemble.spec
     # A running plan may have fused a member that has become a shadow since.
@@ -208,7 +208,7 @@ def _list_fused_groups(ensemble: InferenceEnsemble, plan: Plan) -> tuple[tuple[s
 
 
 def _list_sharing_members(plan: Plan) -> tuple[str, ...] | None:
-    if plan.is_in_place:
+    if plan.is_in_process:
         return None
     return tuple(name for group in plan.shared_time for name in group) or None
 

@@ -20,7 +20,7 @@ from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.profiling import TRANSFORM_DEVICE_TYPE
 from ensemble_runtime.config.transforms.spec import (
     TransformSpec,
-    can_run_in_place,
+    can_run_in_process,
     count_transform_workers,
     derive_row_signature,
     derive_signatures,
@@ -131,9 +131,9 @@ def add_transform_stage(
     if has_record_workers:
         stage = replace(stage, modules=frozenset(list_module_members(spec)))
         stage = _describe_record_workers(stage, spec, profile, _limit_waiting_bytes(stage, problem))
-    is_in_place = stage.allows_in_place and all(device.kind is DeviceKind.CPU for device in problem.devices)
+    is_in_process = stage.allows_in_process and all(device.kind is DeviceKind.CPU for device in problem.devices)
     objective = _convert_objective_to_rows(spec.objective, stage)
-    folds = tuple(filter(_shares_layers, problem.folds)) if is_in_place else problem.folds
+    folds = tuple(filter(_shares_layers, problem.folds)) if is_in_process else problem.folds
     problem = replace(problem, transform=stage, objective=objective, folds=folds)
     return problem if gpu_needs is None else add_gpu_workers(problem, spec, gpu_needs)
 
@@ -143,10 +143,10 @@ def _shares_layers(fold: Fold) -> bool:
     return any(profile.shared_time for profile in fold.profiles.values())
 
 
-def allows_in_place(spec: EnsembleSpec) -> bool:
+def allows_in_process(spec: EnsembleSpec) -> bool:
     """Return whether the workers may compute the members. For a low latency, the cells of a record run side by side."""
     limits_latency = spec.objective.goal is Goal.LATENCY or spec.objective.p99_ms is not None
-    return can_run_in_place(spec) and not limits_latency and spec.devices.cpu_cores_per_device == 1
+    return can_run_in_process(spec) and not limits_latency and spec.devices.cpu_cores_per_device == 1
 
 
 def _limit_waiting_bytes(stage: TransformStage, problem: Problem) -> int:
@@ -183,7 +183,7 @@ def _describe_record_workers(
         stage,
         holds_worker=True,
         max_waiting_workers=min(waiting_workers, waiting_bytes // stage.worker_bytes),
-        allows_in_place=allows_in_place(spec),
+        allows_in_process=allows_in_process(spec),
         shares_calls=not options.predict,
     )
 

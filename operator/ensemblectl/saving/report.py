@@ -46,7 +46,7 @@ class SaveReport:
     padding: Mapping[str, str] = field(default_factory=dict)
     """For each member that gets tokens and a mask: whether texts of different lengths share its batches."""
     speedups: Mapping[str, float] = field(default_factory=dict)
-    """For each member that the check has timed in place: the time of the model's own method over its own."""
+    """For each member that the check has timed in-process: the time of the model's own method over its own."""
     project: Sequence[str] = ()
     """For a project: one line for what is stored, and one for each reason to leave files out."""
     estimators: Sequence[str] | None = ()
@@ -57,7 +57,7 @@ class SaveReport:
     variables: Sequence[str] = ()
     """One line for the environment variables with a default, and one for the required ones."""
     paths: Sequence[str] = ()
-    """One line for the paths that a server reads in place, and one for those that it writes."""
+    """One line for the paths that a server reads from its machine, and one for those that it writes."""
     side_effect: str | None = None
     """The first one that a record has had. The functions then run only for a client's record."""
     has_outside_effects: bool = False

@@ -30,7 +30,7 @@ from ensemble_runtime.config.transforms.base import ItemSignature
 from ensemble_runtime.config.transforms.spec import (
     MAX_TRANSFORMS,
     TransformSpec,
-    can_run_in_place,
+    can_run_in_process,
     check_transforms,
     count_transform_workers,
     derive_request_signature,
@@ -226,7 +226,7 @@ class RuntimeConfig(Schema):
             raise ValueError("transforms: only the head has transforms; a shard receives rows")
         kinds = {device.kind for device in self.devices}
         suits_workers = kinds == {DeviceKind.CPU} or (kinds == {DeviceKind.GPU} and has_gpu_function(self))
-        if self.in_place and not (suits_workers and not self.remotes and not self.folds and can_run_in_place(self)):
+        if self.in_place and not (suits_workers and not self.remotes and not self.folds and can_run_in_process(self)):
             raise ValueError("inPlace: expected saved functions with at most a plain rule, on local devices; remove it")
         for path, message in check_transforms(self):
             raise ValueError(f"{format_path(path)}: {message}")

@@ -1419,7 +1419,7 @@ spec:
 
                         - requiredVariables <array>: Environment variables without which a replica does not start.
 
-                        - externalPaths <array>: Paths that the functions read in place. A replica needs each to start.
+                        - externalPaths <array>: Unstored paths that the functions read. A replica needs each to start.
 
                         - writtenPaths <array>: Files that the functions write, and folders, which end with a slash.
 

@@ -38,7 +38,7 @@ class Plan:
     bound: float
     """Upper bound on the rate of any matrix."""
     baseline_rate: float
-    """The rate with one worker per member, placed by bin packing, at the best batch sizes."""
+    """The rate with one cell per member, placed by bin packing, at the best batch sizes."""
     bottleneck: str
     """Name of the device with the highest shadow price, where more hardware helps most."""
     bottleneck_member: str
@@ -75,12 +75,12 @@ class Plan:
         return plan_transforms(stage, self.rate, member_cores, host_cores, max(batch_rows.values()), gpus)
 
     @property
-    def is_in_place(self) -> bool:
+    def is_in_process(self) -> bool:
         """Whether the transform workers compute the members themselves. Each device then has every member."""
         stage = (self.posed or self.problem).transform
         if stage is not None and stage.workers_per_gpu:
             return True
-        if stage is None or not stage.allows_in_place:
+        if stage is None or not stage.allows_in_process:
             return False
         devices = self.devices
         has_only_cpus = all(device.kind is DeviceKind.CPU for device in devices)
@@ -274,7 +274,7 @@ class Plan:
 
     def _document_transform(self, transform: TransformPlan) -> dict[str, Any]:
         document = transform.document()
-        if self.is_in_place:
+        if self.is_in_process:
             document["inPlace"] = True
         if transform.stage.workers_per_gpu:
             document["workersPerGpu"] = transform.stage.workers_per_gpu

@@ -1,4 +1,4 @@
-"""The baseline allocation: one worker per member, placed by bin packing, at the best batch sizes."""
+"""The baseline allocation: one cell per member, placed by bin packing, at the best batch sizes."""
 
 from __future__ import annotations
 

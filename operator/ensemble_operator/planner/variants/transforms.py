@@ -43,9 +43,9 @@ def solve_with_transforms(problem: Problem, solve: _Solve, evaluate: _Evaluate) 
             others = [dataclasses.replace(plan, posed=problem) for plan in solve(without_cpus)]
             if others[0].throughput >= plans[0].throughput:
                 plans = others
-    in_place = _plan_in_place(problem, plans[0], solve, evaluate)
-    if in_place is not None:
-        return [in_place]
+    in_process = _plan_in_process(problem, plans[0], solve, evaluate)
+    if in_process is not None:
+        return [in_process]
     _check_rate(plans[0])
     return plans
 
@@ -94,11 +94,11 @@ def _has_gpu(devices: Collection[Device]) -> bool:
     return any(device.kind is DeviceKind.GPU for device in devices)
 
 
-def _plan_in_place(problem: Problem, best: Plan, solve: _Solve, evaluate: _Evaluate) -> Plan | None:
+def _plan_in_process(problem: Problem, best: Plan, solve: _Solve, evaluate: _Evaluate) -> Plan | None:
     """Return the plan in which each worker has every member, if the best one uses only CPUs and that is possible."""
     assert problem.transform is not None
     has_only_cpus = all(device.kind is DeviceKind.CPU for device in best.devices)
-    if not problem.transform.allows_in_place or not has_only_cpus:
+    if not problem.transform.allows_in_process or not has_only_cpus:
         return None
     if best.shared_time:  # only a cell computes the shared layers of several members once
         return None
@@ -115,7 +115,7 @@ def _plan_in_place(problem: Problem, best: Plan, solve: _Solve, evaluate: _Evalu
         _check_rate(plan)
     except EnsembleError:  # a device cannot hold all members, or only shared batches sustain the rate
         return None
-    return plan if plan.is_in_place else None
+    return plan if plan.is_in_process else None
 
 
 def _keep_smallest_batch(member: PlanMember) -> PlanMember:

@@ -291,7 +291,7 @@ def list_tuning_members(server: ServedModel) -> list[str]:
 
 
 def read_speedups(server: ServedModel) -> dict[str, float]:
-    """Return for each member that runs in place how many times as fast as its model's own method it has been."""
+    """Return for each member that runs in-process how many times as fast as its model's own method it has been."""
     (statistics,) = get_json(server.base, f"/v2/models/{quote(server.model)}/stats")["model_stats"]
     return {cell["name"].partition("@")[0]: cell["speedup"] for cell in statistics["cells"] if "speedup" in cell}
 

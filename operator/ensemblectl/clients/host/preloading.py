@@ -17,7 +17,7 @@ from ensemble_runtime.commands.table import SERVE
 from ensemble_runtime.config import Device, DeviceKind, ModelFormat, ModelSource
 from ensemble_runtime.config.formats import format_info, has_magic, list_format_modules
 from ensemble_runtime.config.model_description import DescriptionRequest
-from ensemble_runtime.config.transforms.spec import Transformable, TransformSpec, can_run_in_place
+from ensemble_runtime.config.transforms.spec import Transformable, TransformSpec, can_run_in_process
 from ensemble_runtime.data.saved_objects import list_saved_libraries, may_hold_estimator
 from ensemble_runtime.data.storage.named_libraries import list_named_libraries
 from ensemble_runtime.util.processes.shared_imports import FORK_SAFE_PACKAGES
@@ -44,9 +44,9 @@ def find_libraries(command: Command[Any, Any], request: BaseModel | None) -> Lib
     sources = _list_sources(request)
     transforms = list(_find_parts(request, TransformSpec))
     modules = [command.handler.partition(":")[0], *command.preload]
-    runs_in_place = command is SERVE and bool(transforms) and can_run_in_place(cast("Transformable", request))
+    runs_in_process = command is SERVE and bool(transforms) and can_run_in_process(cast("Transformable", request))
     for source in sources:
-        modules += _list_library_modules(source) if runs_in_place else _list_source_modules(source)
+        modules += _list_library_modules(source) if runs_in_process else _list_source_modules(source)
     for transform in transforms:
         modules += _list_transform_modules(transform)
     needs_sklearn = bool(transforms) or _needs_sklearn(command, sources)

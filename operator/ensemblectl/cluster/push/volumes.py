@@ -1,4 +1,4 @@
-"""Checks that the pods of saved functions have the paths which these read in place, and keep what they write. Pure."""
+"""Checks that the pods of saved functions have the unstored paths which these read, and keep what they write. Pure."""
 
 from __future__ import annotations
 

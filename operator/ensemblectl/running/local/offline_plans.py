@@ -24,7 +24,7 @@ from ensemblectl.data.sample import SampleFile
 from ensemblectl.running.local.measured_plans import load_measured_plan
 from ensemblectl.running.local.planning import PlanningInput, find_best_plans, prepare_planning
 from ensemblectl.running.local.serving import local_runtime_config
-from ensemblectl.running.local.unprofiled_plans import build_nominal_plan, may_run_in_place
+from ensemblectl.running.local.unprofiled_plans import build_nominal_plan, may_run_in_process
 
 _SHORT_JOB_SECONDS = 30.0
 """A job that the reference models finish in this time cannot repay full profiles."""
@@ -78,8 +78,8 @@ def plan_known_job(
 
 
 def plan_single_records(manifest: Manifest, profiles: Sequence[Path], rows: int) -> OfflinePlan:
-    """Like `plan_known_job`. Functions that run in place start as under `up`, because no profile changes their plan."""
-    if may_run_in_place(manifest.ensemble.spec):
+    """Like `plan_known_job`. An in-process plan starts as under `up`, because no profile changes it."""
+    if may_run_in_process(manifest.ensemble.spec):
         prepared = prepare_planning(manifest, profiles, quick=True, has_few_rows=rows <= _LARGE_BATCH, shows_plan=False)
         if prepared.is_nominal:
             tuning = Tuning.ON_DEMAND if rows <= _LARGE_BATCH else Tuning.WHILE_SERVING

@@ -56,7 +56,7 @@ from ensemblectl.running.local.models import (
 from ensemblectl.running.local.profile_store import ProfileStore, get_default_root, read_cpu_model
 from ensemblectl.running.local.profiling import Profiler, load_transform_profile, may_share_layers
 from ensemblectl.running.local.training.selection import warn_about_versions
-from ensemblectl.running.local.unprofiled_plans import build_nominal_profiles, may_run_in_place
+from ensemblectl.running.local.unprofiled_plans import build_nominal_profiles, may_run_in_process
 from ensemblectl.util.manifests.files import read_manifest, read_profiles
 from ensemblectl.util.messages import note, progress
 
@@ -184,7 +184,7 @@ def prepare_planning(
     row_bytes = spec.row_bytes
     stated = _read_stated_profiles(manifest, profile_files)
     needs_profiles = shows_plan or data is not None or bool(stated.profiles)
-    may_skip_profiles = quick and not needs_profiles and may_run_in_place(spec)
+    may_skip_profiles = quick and not needs_profiles and may_run_in_process(spec)
     ensemble, digests, devices = _resolve_ensemble(manifest, preloads=may_skip_profiles)
     spec = ensemble.spec
     if may_skip_profiles and _can_use_nominal_profiles(spec, digests, devices):

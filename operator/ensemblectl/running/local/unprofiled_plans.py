@@ -1,4 +1,4 @@
-"""Lets a saved function that runs in place start on CPUs without profiles, and without the solver.
+"""Lets a saved function that runs in-process start on CPUs without profiles, and without the solver.
 
 Each core gets one worker with every member. Profiling would load the program a second time, mostly to predict a rate,
 and the solver would keep SciPy in the memory of `up`. Only members that share layers would get another plan.
@@ -12,7 +12,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.planning_problem import list_required_profiles
-from ensemble_operator.manifests.transforms import allows_in_place, get_transform_key
+from ensemble_operator.manifests.transforms import allows_in_process, get_transform_key
 from ensemble_operator.planner import Plan, Problem
 from ensemble_operator.profiles.profile import Point, Profile, TransformFacts
 from ensemble_operator.profiles.table import ProfileTable, build_table
@@ -27,10 +27,10 @@ _MAX_SMALL_ROW_BYTES = 2**16
 """A Python member with larger rows may be a network, for which the largest batch size could need too much memory."""
 
 
-def may_run_in_place(spec: EnsembleSpec) -> bool:
-    """Return whether an ensemble runs in place on all cores of a machine without GPUs, whatever its profiles are."""
+def may_run_in_process(spec: EnsembleSpec) -> bool:
+    """Return whether an ensemble runs in-process on all cores of a machine without GPUs, whatever its profiles are."""
     is_open = spec.objective.goal is Goal.THROUGHPUT and spec.objective.rate is None
-    if not is_open or not allows_in_place(spec):
+    if not is_open or not allows_in_process(spec):
         return False
     return _is_predict(spec) or _suits_largest_batch(spec)
 

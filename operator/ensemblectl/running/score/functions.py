@@ -24,7 +24,7 @@ from ensemble_runtime.config.serving import EXIT_SECONDS
 from ensemble_runtime.config.transforms.functions import FUNCTIONS_ROLE
 from ensemble_runtime.config.transforms.spec import (
     TransformSpec,
-    can_run_in_place,
+    can_run_in_process,
     find_functions_options,
     needs_one_worker,
 )
@@ -91,7 +91,7 @@ def _read_call_traits(spec: EnsembleSpec) -> FunctionTraits:
     layout = _read_layout(spec.transforms[0]) if options.predict else None
     if layout is None or layout.predict is None or not layout.predict.is_batched or layout.predict.runs_alone:
         return FunctionTraits(has_side_effects=options.side_effects)
-    can_run_directly = can_run_in_place(spec) and options.gpu is None
+    can_run_directly = can_run_in_process(spec) and options.gpu is None
     return FunctionTraits(True, layout.takes_frames, options.side_effects, can_run_directly)
 
 

@@ -51,7 +51,7 @@ class Isolation:
 def plan_isolation(
     originals: Sequence[Path], environment: Mapping[str, str], external: Sequence[str] = ()
 ) -> Isolation:
-    """Hide the originals and the home folder, but not the paths that are used in place. Try whether that works here.
+    """Hide the originals and the home folder, but not the unstored paths in use. Try whether that works here.
 
     The checks get the environment of `save`.
     """

@@ -106,7 +106,7 @@ class Captures:
         return sorted(map(str, select_user_files(self.paths) - _list_sent_files(records)))
 
     def describe_paths(self, records: Iterable[Mapping[Any, object]]) -> UsedPaths:
-        """Return the paths that a server uses in place."""
+        """Return the unstored paths that a server uses."""
         return self.files.describe(_list_sent_files(records))
 
     def describe_files(self, records: Sequence[Mapping[Any, object]]) -> list[str]:

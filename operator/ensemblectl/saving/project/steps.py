@@ -28,7 +28,7 @@ from ensemblectl.saving.observing.results import have_same_results
 from ensemblectl.saving.progress import Progress
 from ensemblectl.saving.project.apps import read_bodies, reject_ui_script
 from ensemblectl.saving.project.build import build_project, describe_failure_with_members
-from ensemblectl.saving.project.files.in_place import WrittenFiles
+from ensemblectl.saving.project.files.unstored import WrittenFiles
 from ensemblectl.saving.project.messages import NO_MEMBER, BuildRequest, Request, Survey
 from ensemblectl.saving.project.overlay import open_overlay
 from ensemblectl.saving.project.processes import run_step

@@ -29,11 +29,11 @@ from ensemblectl.saving.project.files.elsewhere import (
     find_elsewhere,
     list_named_repositories,
 )
-from ensemblectl.saving.project.files.in_place import InPlacePaths, WrittenFiles
 from ensemblectl.saving.project.files.rules import Reason
 from ensemblectl.saving.project.files.secret_files import remove_secret_files
 from ensemblectl.saving.project.files.selection import FileSelection, Patterns, Usage, select_files
 from ensemblectl.saving.project.files.texts import Mentions, read_text
+from ensemblectl.saving.project.files.unstored import UnstoredPaths, WrittenFiles
 from ensemblectl.saving.project.messages import Request, Survey
 from ensemblectl.saving.reading.project import UsedPaths, Variables
 from ensemblectl.util.messages import format_names
@@ -81,20 +81,20 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
     read = {*accesses.list_inputs(), *survey.sources}.difference(request.sent_files)
     scope = ProjectScope(root, accesses, request.sent_files, survey.started_ns)
     is_included = partial(patterns.matches, patterns=request.include)
-    in_place = InPlacePaths(root, accesses, scope, is_included, has_repeated=not survey.ledger.has_outside_effects)
-    paths = in_place.describe()
-    elsewhere = find_elsewhere(scope, accesses, survey.packages, in_place.covers)
+    unstored = UnstoredPaths(root, accesses, scope, is_included, has_repeated=not survey.ledger.has_outside_effects)
+    paths = unstored.describe()
+    elsewhere = find_elsewhere(scope, accesses, survey.packages, unstored.covers)
     own_files = [path for path in read if root in path.parents]
     mentions = Mentions()
     mentions.add_files({*own_files, *survey.sources})
     if request.entry.app is not None:
         mentions.paths.update(_WEB_FOLDERS)
     elsewhere.whole_folders.update(list_named_repositories(mentions.literals))
-    histories = None if request.entry.app is None else in_place.list_appended_files()
+    histories = None if request.entry.app is None else unstored.list_appended_files()
     samples = {*request.sent_files, *request.data_files}
     usage = Usage(read, set(map(Path, accesses.written)), samples, mentions, histories)
     selection = select_files(patterns, elsewhere, usage, request.destination.resolve())
-    in_place.remove_from(selection)
+    unstored.remove_from(selection)
     dotenv = remove_secret_files(selection, patterns, usage)
     if request.entry.app is not None:
         paths = paths.add_writable(_list_writable_files(selection, usage, root))
@@ -117,12 +117,12 @@ def store_project(request: Request, survey: Survey, archive: Path, earlier_large
         files=(),
         relocated=_list_relocated([root, *outside, *written_outside], accesses.named, elsewhere),
         locations=locations,
-        rewrites_files=bool({*survey.rewritten, *in_place.list_updated_files()}),
+        rewrites_files=bool({*survey.rewritten, *unstored.list_updated_files()}),
     )
-    writer = ArchiveWriter(selection, _read_contents(selection, survey, in_place), earlier_large_files)
+    writer = ArchiveWriter(selection, _read_contents(selection, survey, unstored), earlier_large_files)
     stored = writer.write(index, archive, Progress())
     lines = _describe_selection(selection, usage, root, stored_outside)
-    warnings = [*_list_warnings(selection, survey), *_describe_real_writes(survey, root, in_place.written_files)]
+    warnings = [*_list_warnings(selection, survey), *_describe_real_writes(survey, root, unstored.written_files)]
     environment = {**dotenv, **variables.defaults}
     return ProjectFiles(stored, [root, *stored_outside], lines, warnings, variables, environment, paths)
 
@@ -134,12 +134,12 @@ def _list_writable_files(selection: FileSelection, usage: Usage, root: Path) -> 
             yield _shorten(path, root)
 
 
-def _read_contents(selection: FileSelection, survey: Survey, in_place: InPlacePaths) -> dict[Path, bytes]:
+def _read_contents(selection: FileSelection, survey: Survey, unstored: UnstoredPaths) -> dict[Path, bytes]:
     """Return `ArchiveWriter.contents`."""
     contents = snapshot_open_databases(selection)
     contents |= dict([*_list_texts(selection.stored), *_list_metadata(survey)])
     if survey.overlay_obstacle is not None:  # the real files may have the sample's rows
-        contents |= in_place.list_initial_contents(selection)
+        contents |= unstored.list_initial_contents(selection)
     return contents
 
 

@@ -44,7 +44,7 @@ class Variables:
 
 @dataclass(frozen=True)
 class UsedPaths:
-    """The paths that the functions use in place; see the options `externalPaths` and `writtenPaths`."""
+    """The unstored paths that the functions use; see the options `externalPaths` and `writtenPaths`."""
 
     external: tuple[str, ...] = ()
     written: tuple[str, ...] = ()
@@ -76,7 +76,7 @@ class UsedPaths:
         """Return the lines of the report."""
         lines = []
         if self.external:
-            lines.append(f"read in place, and needed by each server: {format_names(self.external)}")
+            lines.append(f"not stored, and needed by each server: {format_names(self.external)}")
         if self.written:
             lines.append(f"written by the sample, and kept by a server: {format_names(self.written)}")
         if self.writable:

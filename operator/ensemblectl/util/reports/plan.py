@@ -143,8 +143,8 @@ def describe_transform(plan: Plan) -> str:
     workers = f"{transform.workers} worker{'s' * (transform.workers > 1)}"
     if stage.workers_per_gpu:
         workers += f" ({stage.workers_per_gpu} on each GPU, in {plan.gpu_worker_bytes >> 20:,} MiB)"
-    elif plan.is_in_place:
-        workers += " with the members in place"
+    elif plan.is_in_process:
+        workers += " with the members in-process"
     if stage.seconds is None:
         return f"{stage.name}: {workers}; not profiled and not counted, as {stage.item}"
     cores = []
@@ -173,7 +173,7 @@ def _key_figures(plan: Plan, measured: float | None, saving: Saving | None) -> I
         yield "p99 latency", format_duration(plan.end_to_end_p99_seconds), "predicted"
     if saving is not None:
         yield "Members per row", f"{saving.members:.1f} of {saving.of}", saving.summary
-    yield "Speedup", f"{plan.gain:.2f}×", f"over {round_figure(plan.baseline_rate)} rows/s with one worker per member"
+    yield "Speedup", f"{plan.gain:.2f}×", f"over {round_figure(plan.baseline_rate)} rows/s with one cell per member"
 
 
 def _matrix_table(plan: Plan) -> str:

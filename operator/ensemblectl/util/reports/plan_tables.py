@@ -51,7 +51,7 @@ def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, st
         yield "members", f"{format_number(plan.rate)} rows/s, {describe_gap(plan)}"
     if measured is not None:
         yield "measured", f"{format_number(measured)} {unit}, {measured / plan.throughput:.0%} of the prediction"
-    yield "baseline", f"{format_number(plan.baseline_rate)} rows/s with the best batch sizes and one worker per member"
+    yield "baseline", f"{format_number(plan.baseline_rate)} rows/s with the best batch sizes and one cell per member"
     yield "gain", f"{plan.gain:.2f}x"
     for fold in plan.problem.folded:
         if fold in plan.shared_time:

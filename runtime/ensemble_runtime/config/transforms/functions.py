@@ -136,7 +136,7 @@ class FunctionsOptions(TransformOptions):
         (), max_length=256, description="Environment variables without which a replica does not start."
     )
     external_paths: tuple[_AbsolutePath, ...] = Field(
-        (), max_length=MAX_PATHS, description="Paths that the functions read in place. A replica needs each to start."
+        (), max_length=MAX_PATHS, description="Unstored paths that the functions read. A replica needs each to start."
     )
     written_paths: tuple[_Path, ...] = Field(
         (), max_length=MAX_PATHS, description="Files that the functions write, and folders, which end with a slash."

@@ -252,7 +252,7 @@ def _peek_option(ensemble: Transformable, name: str) -> Any:
     return (first.options or {}).get(name)
 
 
-def can_run_in_place(ensemble: Transformable) -> bool:
+def can_run_in_process(ensemble: Transformable) -> bool:
     """Return whether the workers could compute the members themselves, because no setting needs the combiner."""
     options = find_functions_options(ensemble)
     if options is None or not runs_records(ensemble) or ensemble.serving.quorum is not None:
@@ -333,7 +333,7 @@ def check_transforms(ensemble: Transformable) -> Iterator[FieldError]:
             yield ("transforms", index), message
             return
     yield from _check_member_readers(ensemble)
-    if has_gpu_function(ensemble) and not (can_run_in_place(ensemble) and len(ensemble.members) == 1):
+    if has_gpu_function(ensemble) and not (can_run_in_process(ensemble) and len(ensemble.members) == 1):
         message = "its workers replace all cells; remove further members, `hosting`, `quorum` and `partition`"
         yield ("transforms", 0, "options", "gpu"), message
 

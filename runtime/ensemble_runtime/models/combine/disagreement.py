@@ -25,7 +25,7 @@ from ensemble_runtime.models.members.postprocess import softmax
 SIGNALS = ("variance", "predictive_entropy", "mutual_information", "vote_margin")
 """The columns of `disagreement`, in order."""
 SIGNAL_OUTPUTS = tuple(f"disagreement.{signal}" for signal in SIGNALS)
-"""Their names among the outputs of a rule that runs in place."""
+"""Their names among the outputs of a rule that runs in-process."""
 
 
 def output_disagreement(

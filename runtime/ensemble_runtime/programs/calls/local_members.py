@@ -1,4 +1,4 @@
-"""Computes the calls of a record in its own process, for an ensemble that runs in place."""
+"""Computes the calls of a record in its own process, for an ensemble that runs in-process."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ def _describe_member(config: RuntimeConfig, index: int, model: Model) -> _Loaded
 
 
 def has_engines(member: Member) -> bool:
-    """Return whether a member may be faster in place than its model's own method."""
+    """Return whether a member may be faster in-process than its model's own method."""
     return member.model.format != ModelFormat.PYTHON and not disables_engines(member)
 
 

@@ -1,4 +1,4 @@
-"""Applies the rule of an ensemble that runs in place, with the code of the combiner. This module does no I/O."""
+"""Applies the rule of an ensemble that runs in-process, with the code of the combiner. This module does no I/O."""
 
 from __future__ import annotations
 

@@ -207,7 +207,7 @@ class HealthReader:
         return self._add_worker_counters(status, index) if self._config.in_place else status
 
     def _add_worker_counters(self, status: CellStatus, cell: int) -> CellStatus:
-        """In place, the workers are dealt out to the devices, and each cell reports those of its device."""
+        """In-process, the workers are dealt out to the devices, and each cell reports those of its device."""
         table = self._arena.transforms
         devices = [device.name for device in self._config.devices]
         first = self._arena.geometry.member_of[cell] * MEMBER_COUNTERS
@@ -233,7 +233,7 @@ class HealthReader:
 
 
 def is_combiner_missing(arena: Arena) -> bool:
-    """Return whether requests need the combiner, and it is not ready. An ensemble that runs in place has none."""
+    """Return whether requests need the combiner, and it is not ready. An ensemble that runs in-process has none."""
     return not arena.config.in_place and not arena.service_pids[SERVICES.index("combiner")]
 
 

@@ -194,7 +194,7 @@ class CellStatus:
     decisions: tuple[tuple[str, str], ...] = ()
     """The key and the engines of each result of autotuning that other pods may reuse."""
     speedup: float | None = None
-    """In place: the time of the model's own method over the member's, for the latest calls that have run on both."""
+    """In-process: the time of the model's own method over the member's, for the latest calls that have run on both."""
 
 
 @dataclass(frozen=True, slots=True)

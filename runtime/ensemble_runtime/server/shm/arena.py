@@ -296,7 +296,7 @@ class Arena:
         """The version that `config` belongs to; see `at`."""
 
     def list_tuning_caches(self, worker_set: int) -> list[TuningCache]:
-        """Return the cache of each cell. In place, a set of transform workers has one for all cells of a member."""
+        """Return the cache of each cell. In-process, a set of transform workers has one for all cells of a member."""
         if not self.config.in_place:
             return self.tuning_caches
         return [self.transforms.tuning_caches[worker_set][member] for member in self.geometry.member_of]

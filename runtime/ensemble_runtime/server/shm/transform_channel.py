@@ -91,7 +91,7 @@ class RecordSettings(NamedTuple):
     max_rows: int
     """The most rows in one offer, and in one task of batched preprocessing."""
     weights: tuple[float, ...] = ()
-    """Those of the members in the request's version, for a rule that runs in place."""
+    """Those of the members in the request's version, for a rule that runs in-process."""
 
 
 RecordSource = bytes | list[bytes | Tensors] | dict[str, Array] | tuple[Any, ...] | None
@@ -221,7 +221,7 @@ class Answered(NamedTuple):
     tensors: Sequence[Any] | None
     """The outputs of each record."""
     unknown_categories: Sequence[tuple[int, str, str]]
-    """In place: the position of a record in the task, a member and a column."""
+    """In-process: the position of a record in the task, a member and a column."""
 
 
 class Responded(NamedTuple):

@@ -59,9 +59,9 @@ class TransformTable:
         self.switched_off = [allocator.words(members) for _ in range(WORKER_SETS)]
         """By set and member: 1 once all its calls run on the model's own method."""
         self.call_nanoseconds = [allocator.words(2 * members) for _ in range(WORKER_SETS)]
-        """By set, in place: for each member, the time of its own method and then its own, in the latest samples."""
+        """By set, in-process: for each member, the time of its own method and then its own, in the latest samples."""
         self.tuning_caches = [_allocate_caches(allocator, members) for _ in range(WORKER_SETS)]
-        """By set and member: the engines of an ensemble that runs in place."""
+        """By set and member: the engines of an ensemble that runs in-process."""
         self.group_since = allocator.words(count)
         """While several tasks run together: since when, in CLOCK_MONOTONIC nanoseconds. Otherwise 0."""
         # The worker.
@@ -76,7 +76,7 @@ class TransformTable:
         self.estimator_names = [SharedText(allocator.bytes(_WORKER_BYTES)) for _ in range(count)]
         """The called classes of estimators without a member, separated by spaces. A worker only appends to them."""
         self.member_counters = [allocator.words(members * MEMBER_COUNTERS) for _ in range(count)]
-        """In place: the counters of each member, one after the other."""
+        """In-process: the counters of each member, one after the other."""
         self.shares_calls = allocator.words(count)
         """Whether the tasks of saved record functions in one message run together."""
         self.has_only_models = allocator.words(count)

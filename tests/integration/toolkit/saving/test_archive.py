@@ -226,7 +226,7 @@ def test_files_are_reported_except_those_of_the_records(tmp_path):
 
     (warning,) = [warning for warning in report.warnings if "placement.volumes" in warning]
     assert f": {table};" in warning
-    assert report.paths == [f"read in place, and needed by each server: {tmp_path / 'rates'}"]
+    assert report.paths == [f"not stored, and needed by each server: {tmp_path / 'rates'}"]
 
 
 def test_constant_slices_are_saved(tmp_path):

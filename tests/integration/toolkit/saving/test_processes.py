@@ -1,4 +1,4 @@
-"""The processes of `up` for an ensemble that runs in place, and the libraries that they keep."""
+"""The processes of `up` for an ensemble that runs in-process, and the libraries that they keep."""
 
 import signal
 import subprocess

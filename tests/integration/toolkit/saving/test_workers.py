@@ -221,7 +221,7 @@ def test_saved_function_gets_a_plan_that_runs_in_place(tmp_path):
 
     spec = prepared.ensemble.spec
     problem = build_problem(spec, prepared.digests, prepared.devices, prepared.profiles)
-    assert find_best_plans(problem)[0].is_in_place
+    assert find_best_plans(problem)[0].is_in_process
 
 
 def test_plan_with_cells_adds_no_worker_to_a_function_with_state(tmp_path):

@@ -58,27 +58,27 @@ def test_members_leave_the_cores_to_a_transform_that_feeds_a_gpu() -> None:
 def test_functions_on_cpus_run_in_place_with_every_member_on_every_core() -> None:
     members = (MEMBER, replace(MEMBER, name="other"))
     stage = make_stage(0.003, is_local=True, holds_worker=True)
-    assert not make_plan(Problem(CORES, members, transform=stage)).is_in_place
+    assert not make_plan(Problem(CORES, members, transform=stage)).is_in_process
 
-    plan = make_plan(Problem(CORES, members, transform=replace(stage, allows_in_place=True)))
-    assert plan.is_in_place and plan.document()["transform"]["inPlace"]
+    plan = make_plan(Problem(CORES, members, transform=replace(stage, allows_in_process=True)))
+    assert plan.is_in_process and plan.document()["transform"]["inPlace"]
     assert plan.matrix == ((1, 1),) * 4
     assert plan.transform.workers == 4
 
 
 def test_members_that_no_core_can_hold_together_keep_their_cells() -> None:
     large = PlanMember("a", {"cpu-1": Profile("0" * 64, "cpu-1", "FP32", (Point(1, 0.1, 3 * 2**30),))})
-    stage = make_stage(0.003, is_local=True, holds_worker=True, allows_in_place=True)
+    stage = make_stage(0.003, is_local=True, holds_worker=True, allows_in_process=True)
     cores = tuple(replace(core, node=core.name) for core in CORES[:2])
-    assert not make_plan(Problem(cores, (large, replace(large, name="b")), transform=stage)).is_in_place
+    assert not make_plan(Problem(cores, (large, replace(large, name="b")), transform=stage)).is_in_process
 
 
 def test_workers_that_wait_for_a_gpu_fill_its_batches_and_share_their_program() -> None:
     member = PlanMember("m", {"A100": Profile("0" * 64, "A100", "FP32", (Point(8, 0.008, 2**20),))})
     sizes = {"worker_bytes": 2**25, "shared_bytes": 2**30}
-    stage = make_stage(0.0005, holds_worker=True, max_waiting_workers=64, allows_in_place=True, **sizes)
+    stage = make_stage(0.0005, holds_worker=True, max_waiting_workers=64, allows_in_process=True, **sizes)
     plan = make_plan(Problem((GPU,), (member,), transform=stage))
-    assert not plan.is_in_place
+    assert not plan.is_in_process
     assert plan.transform.workers > 2 * 8
     assert stage.compute_memory(plan.transform.workers) == 2**30 + plan.transform.workers * 2**25
 

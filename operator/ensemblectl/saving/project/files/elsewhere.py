@@ -41,7 +41,7 @@ class Elsewhere:
 
 
 def find_elsewhere(
-    scope: ProjectScope, accesses: Accesses, packages: Collection[Path], is_used_in_place: Callable[[Path], bool]
+    scope: ProjectScope, accesses: Accesses, packages: Collection[Path], is_unstored: Callable[[Path], bool]
 ) -> Elsewhere:
     """Return what is stored beside the project's folder.
 
@@ -50,7 +50,7 @@ def find_elsewhere(
     """
 
     def select(paths: Iterable[str | Path]) -> set[Path]:
-        return set(filterfalse(is_used_in_place, filter(scope.contains, map(Path, paths))))
+        return set(filterfalse(is_unstored, filter(scope.contains, map(Path, paths))))
 
     read = select(accesses.list_inputs())
     named = select(accesses.named - accesses.written)

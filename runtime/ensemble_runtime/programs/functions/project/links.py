@@ -1,4 +1,4 @@
-"""Connects a new private copy to the paths that `save` has seen the project use in place; see `kept_files`."""
+"""Connects a new private copy to the unstored paths that `save` has seen the project use; see `kept_files`."""
 
 from __future__ import annotations
 

@@ -290,7 +290,7 @@ class ItemMirror(Mirror):
     def _read_result(self, lease: ItemLease, first_rows: _FirstRows) -> MirrorResult:
         indices = [index for index, spec in enumerate(self._dispatcher.signature.outputs) if not spec.on_request]
         served = self._read_outputs(lease, indices)
-        if not self._keeps_outputs or not first_rows.seconds:  # in place, no row passes the gateway
+        if not self._keeps_outputs or not first_rows.seconds:  # in-process, no row passes the gateway
             return MirrorResult(served, first_rows.outputs, first_rows.seconds, is_postprocessed=True)
         members = {}
         for name in first_rows.seconds:

@@ -152,7 +152,7 @@ def load_shared_program(arena: Arena, doorbells: Doorbells, worker_set: int) -> 
 
 
 def _serve_with_own_members(program: LoadedProgram, arena: Arena, doorbells: Doorbells, worker: int) -> int:
-    """Load the members that run in place, and serve. The first worker of a set tunes them for the others."""
+    """Load the members that run in-process, and serve. The first worker of a set tunes them for the others."""
     table = arena.transforms
     first = table.list_set(table.find_set(worker))[0]
     while program.version.config.in_place and worker != first and not table.was_ready[first]:
@@ -217,12 +217,12 @@ def _is_checking_worker(arena: Arena, worker: int) -> bool:
 
 
 def _check_program(program: LoadedProgram) -> bool:
-    """Run the stored check. In place, it also covers the members that run on their own methods."""
+    """Run the stored check. In-process, it also covers the members that run on their own methods."""
     version = program.version
     config = version.config
-    in_place = bool(config.in_place)
-    seconds = _PROVISIONAL_CHECK_SECONDS if program.is_provisional and in_place else None
-    return check_transforms(program.chain, config, version.models, cpu_seconds=seconds, runs_own_methods=in_place)
+    in_process = bool(config.in_place)
+    seconds = _PROVISIONAL_CHECK_SECONDS if program.is_provisional and in_process else None
+    return check_transforms(program.chain, config, version.models, cpu_seconds=seconds, runs_own_methods=in_process)
 
 
 def _publish_verification(program: LoadedProgram, arena: Arena) -> None:

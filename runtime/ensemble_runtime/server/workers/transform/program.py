@@ -1,4 +1,4 @@
-"""Loads what a transform worker runs: the transforms of its version, and the members that run in place."""
+"""Loads what a transform worker runs: the transforms of its version, and the members that run in-process."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def route_modules(program: LoadedProgram, arena: Arena) -> LoadedProgram:
 
 
 def add_members(program: LoadedProgram, arena: Arena, doorbells: Doorbells) -> LoadedProgram:
-    """Load, tune and check the members of a version that runs in place, as a prediction process would.
+    """Load, tune and check the members of a version that runs in-process, as a prediction process would.
 
     Raises:
         EnsembleError: A member cannot be loaded, or it or the rule differs from the samples.

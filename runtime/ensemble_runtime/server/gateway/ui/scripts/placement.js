@@ -75,7 +75,7 @@ function describeUnknownCategories(status, member) {
 export function showPlacement(interval) {
   const {now} = interval;
   // A worker that computes its calls itself uses no cell, so their rates would read 0.
-  byId("placement").hidden = now.calls_in_place;
+  byId("placement").hidden = now.calls_in_process;
   const devices = [...new Set(now.cells.map(cell => cell[0]))];
   const members = [...new Set(now.cells.map(cell => cell[1]))];
   const makeRow = (name, describe) => [name, ...members.map(describe)];

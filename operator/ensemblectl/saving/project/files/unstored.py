@@ -1,4 +1,4 @@
-"""Decides which paths a project uses in place, because a stored copy would lose its writes or miss an update.
+"""Decides which paths of a project stay unstored, because a stored copy would lose its writes or miss an update.
 
 A file outside the project that is read at the import, or once, is a model's file, and is stored. One that is written,
 that later records read again, or that is a database, belongs to the surroundings.
@@ -67,7 +67,7 @@ class WrittenFiles:
         return is_from_import or (is_loaded_once and not is_rewritten)
 
 
-class InPlacePaths:
+class UnstoredPaths:
     """The decisions for one survey."""
 
     def __init__(
@@ -173,7 +173,7 @@ class InPlacePaths:
         return lookups
 
     def _list_stored_folders(self) -> set[Path]:
-        """Return the folders above the project and the files that it loads, which cannot stay in place as a whole."""
+        """Return the folders above the project and the files that it loads, which cannot stay unstored as a whole."""
         inputs = filter(Path.is_file, self._accesses.list_inputs() - self._outside)
         folders = set(self._root.parents)
         for path in filter(self._scope.contains, inputs):
