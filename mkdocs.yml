@@ -32,6 +32,7 @@ nav:
   - Start:
       - start/own-code.md
       - start/web-app.md
+      - start/gpu.md
       - start/first-ensemble.md
       - start/model-files.md
       - start/install.md
@@ -124,6 +125,9 @@ nav:
           - reference/glossary.md
       - Python:
           - reference/save.md
+          - reference/web-apps.md
+          - reference/gpu-programs.md
+          - reference/live-objects.md
           - reference/python-api.md
       - Requests and data:
           - reference/inference-api.md

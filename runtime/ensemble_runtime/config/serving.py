@@ -182,8 +182,9 @@ class Serving(Schema):
     hosting: Hosting = Field(
         Hosting.PER_CELL,
         description=(
-            "Which cells share a worker process. Auto, or its synonym PerCell: those of a GPU, those of any device "
-            "in a cascade, and without a quorum a CPU set's scikit-learn members, and its Python members from `save`. "
+            "Which cells share a prediction process. Auto, or its synonym PerCell: those of a GPU, which replay CUDA "
+            "graphs, unless they have a `partition` or only some are FP32Strict; those of any device in a cascade; "
+            "and without a quorum a CPU set's scikit-learn members, and its Python members from `save`. "
             "PerDevice: those of a device. Isolated: none."
         ),
         json_schema_extra={"enum": [*(choice.value for choice in Hosting), "Auto"]},

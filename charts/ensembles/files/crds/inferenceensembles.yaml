@@ -2194,9 +2194,10 @@ spec:
                     type: integer
                   hosting:
                     default: PerCell
-                    description: 'Which cells share a worker process. Auto, or its synonym PerCell: those of a GPU, those
-                      of any device in a cascade, and without a quorum a CPU set''s scikit-learn members, and its Python members
-                      from `save`. PerDevice: those of a device. Isolated: none.'
+                    description: 'Which cells share a prediction process. Auto, or its synonym PerCell: those of a GPU, which
+                      replay CUDA graphs, unless they have a `partition` or only some are FP32Strict; those of any device
+                      in a cascade; and without a quorum a CPU set''s scikit-learn members, and its Python members from `save`.
+                      PerDevice: those of a device. Isolated: none.'
                     enum:
                     - PerCell
                     - PerDevice
