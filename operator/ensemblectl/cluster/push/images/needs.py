@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from importlib import metadata, resources
 from pathlib import Path
+
+from packaging.markers import Marker
 
 from ensemble_operator.api.contradiction import Path as FieldPath
 from ensemble_operator.api.document import spell
@@ -14,6 +17,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.config import DeviceKind, ModelFormat, ModelSource
 from ensemble_runtime.config.formats import source_info
 from ensemble_runtime.config.pins import (
+    PYTHON,
     XGBOOST,
     format_release,
     make_pins,
@@ -156,9 +160,19 @@ def list_problems(needs: Needs, variant: str) -> list[str]:
     if needs.wheels:
         problems.append(f"the image lacks the local packages {format_names(sorted(needs.wheels))}")
     for extra in sorted(needs.extras):
-        if any(parse_name(requirement) not in installed for requirement in list_requirements([extra])):
+        if not _has_extra(installed, extra):
             problems.append(f"the image lacks the extra '{extra}'")
     return problems
+
+
+def _has_extra(installed: Mapping[str, str], extra: str) -> bool:
+    """A requirement may apply only to other versions of Python than the image's."""
+    for line in list_requirements([extra]):
+        marker = line.partition(";")[2]
+        is_required = not marker or Marker(marker).evaluate({"python_version": installed[PYTHON]})
+        if is_required and parse_name(line) not in installed:
+            return False
+    return True
 
 
 def list_differences(needs: Needs, variant: str, *, are_major: bool) -> list[str]:
