@@ -79,7 +79,7 @@ class Operator:
 
     def log(self) -> list[dict[str, Any]]:
         """Return its log since the first start."""
-        lines = self.program.log.read_text(errors="replace").splitlines()
+        *lines, _ = self.program.log.read_text(errors="replace").split("\n")  # the last may be half written
         return [json.loads(line) for line in lines if line.startswith("{")]
 
     def metrics(self) -> dict[str, float]:
