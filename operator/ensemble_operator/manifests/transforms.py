@@ -131,7 +131,7 @@ def add_transform_stage(
     if has_record_workers:
         stage = replace(stage, modules=frozenset(list_module_members(spec)))
         stage = _describe_record_workers(stage, spec, profile, _limit_waiting_bytes(stage, problem))
-    is_in_process = stage.allows_in_process and all(device.kind is DeviceKind.CPU for device in problem.devices)
+    is_in_process = stage.allows_in_place and all(device.kind is DeviceKind.CPU for device in problem.devices)
     objective = _convert_objective_to_rows(spec.objective, stage)
     folds = tuple(filter(_shares_layers, problem.folds)) if is_in_process else problem.folds
     problem = replace(problem, transform=stage, objective=objective, folds=folds)
@@ -183,7 +183,7 @@ def _describe_record_workers(
         stage,
         holds_worker=True,
         max_waiting_workers=min(waiting_workers, waiting_bytes // stage.worker_bytes),
-        allows_in_process=allows_in_process(spec),
+        allows_in_place=allows_in_process(spec),
         shares_calls=not options.predict,
     )
 

@@ -80,7 +80,7 @@ class Plan:
         stage = (self.posed or self.problem).transform
         if stage is not None and stage.workers_per_gpu:
             return True
-        if stage is None or not stage.allows_in_process:
+        if stage is None or not stage.allows_in_place:
             return False
         devices = self.devices
         has_only_cpus = all(device.kind is DeviceKind.CPU for device in devices)

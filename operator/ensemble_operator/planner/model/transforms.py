@@ -57,7 +57,7 @@ class TransformStage:
     """Whether an item keeps its worker until it ends, as a record of saved functions does."""
     max_waiting_workers: int = 0
     """The most workers that a plan adds, also to fixed ones, so that the batches of its GPUs fill."""
-    allows_in_process: bool = False
+    allows_in_place: bool = False
     """Whether the workers may compute the members themselves, if the plan has only CPUs."""
     shares_calls: bool = True
     """Whether several items then share a call of a member."""

@@ -98,7 +98,7 @@ def _plan_in_process(problem: Problem, best: Plan, solve: _Solve, evaluate: _Eva
     """Return the plan in which each worker has every member, if the best one uses only CPUs and that is possible."""
     assert problem.transform is not None
     has_only_cpus = all(device.kind is DeviceKind.CPU for device in best.devices)
-    if not problem.transform.allows_in_process or not has_only_cpus:
+    if not problem.transform.allows_in_place or not has_only_cpus:
         return None
     if best.shared_time:  # only a cell computes the shared layers of several members once
         return None

@@ -176,7 +176,7 @@ class Updater:
         """Find the members whose autotuning was postponed. Call this once all cells have loaded."""
         pairs = zip(self._arena.config.cells, self._arena.list_tuning_caches(0), strict=True)
         self._postponed = {cell.member for cell, cache in pairs if cache.is_postponed()}
-        delay = 0.0 if self.config.in_place else _TUNING_DELAY_SECONDS  # see `throttle`
+        delay = 0.0 if self.config.in_place else _TUNING_DELAY_SECONDS  # `throttle` protects in-process workers
         self._tuning_due = time.monotonic() + delay
         self._publish()
 

@@ -60,7 +60,7 @@ def test_functions_on_cpus_run_in_place_with_every_member_on_every_core() -> Non
     stage = make_stage(0.003, is_local=True, holds_worker=True)
     assert not make_plan(Problem(CORES, members, transform=stage)).is_in_process
 
-    plan = make_plan(Problem(CORES, members, transform=replace(stage, allows_in_process=True)))
+    plan = make_plan(Problem(CORES, members, transform=replace(stage, allows_in_place=True)))
     assert plan.is_in_process and plan.document()["transform"]["inPlace"]
     assert plan.matrix == ((1, 1),) * 4
     assert plan.transform.workers == 4
@@ -68,7 +68,7 @@ def test_functions_on_cpus_run_in_place_with_every_member_on_every_core() -> Non
 
 def test_members_that_no_core_can_hold_together_keep_their_cells() -> None:
     large = PlanMember("a", {"cpu-1": Profile("0" * 64, "cpu-1", "FP32", (Point(1, 0.1, 3 * 2**30),))})
-    stage = make_stage(0.003, is_local=True, holds_worker=True, allows_in_process=True)
+    stage = make_stage(0.003, is_local=True, holds_worker=True, allows_in_place=True)
     cores = tuple(replace(core, node=core.name) for core in CORES[:2])
     assert not make_plan(Problem(cores, (large, replace(large, name="b")), transform=stage)).is_in_process
 
@@ -76,7 +76,7 @@ def test_members_that_no_core_can_hold_together_keep_their_cells() -> None:
 def test_workers_that_wait_for_a_gpu_fill_its_batches_and_share_their_program() -> None:
     member = PlanMember("m", {"A100": Profile("0" * 64, "A100", "FP32", (Point(8, 0.008, 2**20),))})
     sizes = {"worker_bytes": 2**25, "shared_bytes": 2**30}
-    stage = make_stage(0.0005, holds_worker=True, max_waiting_workers=64, allows_in_process=True, **sizes)
+    stage = make_stage(0.0005, holds_worker=True, max_waiting_workers=64, allows_in_place=True, **sizes)
     plan = make_plan(Problem((GPU,), (member,), transform=stage))
     assert not plan.is_in_process
     assert plan.transform.workers > 2 * 8

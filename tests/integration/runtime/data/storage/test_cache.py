@@ -104,7 +104,7 @@ def files_in(folder):
     return sorted(file for file in folder.rglob("*") if file.is_file() and file.suffix != ".lock")
 
 
-def test_local_file_is_unstored(tmp_path, cache):
+def test_local_file_is_used_in_place(tmp_path, cache):
     file = tmp_path / "a model.onnx"
     file.write_bytes(CONTENT)
     found = fetch(source(file.as_uri(), DIGEST), cache)

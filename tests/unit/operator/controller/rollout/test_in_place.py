@@ -230,8 +230,8 @@ def test_fused_member_becomes_a_shadow_and_returns(cpu, monkeypatch):
         assert bed.updates()[0].current.members["a"].shadow is shadow
 
 
-@pytest.mark.parametrize(("values", "is_in_process"), [(10, True), (2**20, False)], ids=["small", "large"])
-def test_gpu_group_with_large_outputs_is_not_loaded_in_place(values, is_in_process, monkeypatch):
+@pytest.mark.parametrize(("values", "is_in_place"), [(10, True), (2**20, False)], ids=["small", "large"])
+def test_gpu_group_with_large_outputs_is_not_loaded_in_place(values, is_in_place, monkeypatch):
     def make_fusable(*arguments, make=make_profile):
         body = make(*arguments)
         points = [{"batchSize": 1, "seconds": 0.03, "furtherSeconds": 0.03, "memoryMib": 64}]
@@ -243,7 +243,7 @@ def test_gpu_group_with_large_outputs_is_not_loaded_in_place(values, is_in_proce
     bed.store(make_profile(NEW))
     bed.edit(NEW)
     bed.settle()
-    assert (bed.pod_uids() == bed.first_pods) is is_in_process
+    assert (bed.pod_uids() == bed.first_pods) is is_in_place
 
 
 def test_new_pod_joins_the_revision_with_the_current_settings():
