@@ -112,6 +112,10 @@ BENCHMARKS = {
         ["workloads.tabular_projects", "workloads.tabular_unseen"],
     ),
     "tree-kernel": Benchmark("CPU time of the tree kernel for each instruction set", ["workloads.tree_kernel"]),
+    "unseen-projects": Benchmark(
+        "Eight further projects through `up`, on large requests, as apps and through `score` (needs wrk)",
+        ["workloads.unseen_projects", "workloads.unseen_interfaces"],
+    ),
     "waits": Benchmark("Latency of small requests while large ones are served", ["serving.waits"]),
     "web-apps": Benchmark(
         "Flask and FastAPI apps after `ensemblectl save --app`, compared with gunicorn and uvicorn (needs wrk)",

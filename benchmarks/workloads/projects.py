@@ -49,11 +49,13 @@ from benchmarks.workloads.breadth_unchanged import ProjectFunction
 
 CONNECTIONS = 32
 SAVE_REPORT = "report.txt"
+SAVE_SECONDS = "save-seconds.txt"
 LAST_ROW = "row.json"
 START_SECONDS = 2
 HEADER = (
     "project",
     "members",
+    "save, s",
     "requests/s",
     "mosec, requests/s",
     "ratio",
@@ -69,7 +71,7 @@ HEADER = (
     "PSS ratio",
     "mosec's processes x batch size",
 )
-_RATIOS = ("ratio", "ratio at first", "PSS ratio")
+_SUMMARIZED_DIGITS = {"save, s": 0, "ratio": 2, "ratio at first": 2, "PSS ratio": 2}
 _INFER = "from service import load_service\n\nservice = load_service()\npredict = service.predict\n"
 _TRAIN = f"""
 import json, service
@@ -120,8 +122,10 @@ def save_project(project: Project, folder: Path) -> None:
 
     command = [sys.executable, "-P", "-m", "ensemblectl", "save", f"../{project.name}"]
     command += ["--predict", "infer:predict", "--data", "../sample.jsonl"]
+    started = time.perf_counter()
     with fresh_profiles(), hide_thread_variables():
         saved = subprocess.run(command, cwd=source, capture_output=True, text=True)
+    (folder / SAVE_SECONDS).write_text(f"{time.perf_counter() - started:.0f}")
     if saved.returncode:
         raise RuntimeError(f"{project.name}: `save` has failed: {saved.stderr}")
     (folder / SAVE_REPORT).write_text(saved.stderr)
@@ -181,6 +185,7 @@ def measure_project(case: Case, installation: Mapping[str, str], effort: Effort)
     cells = [
         case.name,
         describe_members(case),
+        case.pickled.with_name(SAVE_SECONDS).read_text(),
         f"{median(rates):,.0f}",
         f"{median(peer_rates):,.0f}",
         f"{ratio(rates, peer_rates):.2f}",
@@ -211,12 +216,12 @@ def provide_row(case: Case, installation: Mapping[str, str], effort: Effort) -> 
 
 
 def summarize_rows(rows: Sequence[Mapping[str, str]]) -> list[dict[str, str]]:
-    """Return the rows with the median, the lowest and the highest of each ratio."""
+    """Return the rows with the median, the lowest and the highest of each ratio, and of the time of `save`."""
     summaries = []
     for label, summarize in (("median", median), ("lowest", min), ("highest", max)):
         summary = {"project": f"{label} of {len(rows)}"}
-        for column in _RATIOS:
-            summary[column] = f"{summarize([float(row[column]) for row in rows]):.2f}"
+        for column, digits in _SUMMARIZED_DIGITS.items():
+            summary[column] = f"{summarize([float(row[column]) for row in rows]):.{digits}f}"
         summaries.append(summary)
     return summaries
 
