@@ -36,6 +36,9 @@ BENCHMARKS = {
         ["cluster.first_prediction"],
         needs_nodes=True,
     ),
+    "cpu-batches": Benchmark(
+        "Small networks in shared batches on a CPU, compared with their engines", ["workloads.cpu_batches"]
+    ),
     "cuda-provider": Benchmark(
         "Engines, captures and memory of real architectures on ONNX Runtime's CUDA provider (needs no GPU)",
         ["gpu.cuda_provider"],
