@@ -35,7 +35,7 @@ from ensemblectl.saving.project.app_server import (
 )
 from ensemblectl.saving.project.apps import parse_headers, read_app_options, suggest_app
 from ensemblectl.saving.project.messages import Request
-from ensemblectl.saving.project.steps import Options, make_request, run_survey, save_project
+from ensemblectl.saving.project.steps import Options, make_request, run_survey, save_project, save_surveyed_project
 from ensemblectl.saving.project.survey import list_user_modules
 from ensemblectl.saving.project.target import find_source, parse_target
 from ensemblectl.saving.reading.data_files import read_data
@@ -150,7 +150,7 @@ def save(
         root, entry = _find_entry(predict, app, app_options, project)
         request = make_request(destination, root, entry, data, options, members)
         request = replace(request, ledger=ledger)
-        report = save_project(request, run_survey(request)) if app is None else _save_app(request, workers, threads)
+        report = save_project(request) if app is None else _save_app(request, workers, threads)
     elif project is not None:
         raise SaveError('`project` needs the name of its function, as in predict="infer:predict"')
     else:
@@ -196,7 +196,7 @@ def _save_app(request: Request, workers: int | str | None, threads: int | None) 
     gunicorn = read_gunicorn_settings(request.root, is_needed=workers is None or threads is None)
     app = add_server_options(request.entry.app, gunicorn, workers, threads)
     request = replace(request, entry=request.entry.model_copy(update={"app": app}))
-    report = save_project(request, run_survey(request))
+    report = save_project(request)
 
     source = None
     if app.workers is not None:
@@ -246,7 +246,7 @@ def _save_objects(destination: Path, arguments: Arguments, options: Options, pre
                 arguments = replace(arguments, reference=live)
                 request = _reserve_surveyed_rows(request, arguments, live)
             survey = run_survey(request, live)
-            report = save_project(request, survey)
+            report = save_surveyed_project(request, survey)
         except EnsembleError as error:
             if survey is not None and survey.ledger.has_outside_effects:  # no record has a run left
                 raise

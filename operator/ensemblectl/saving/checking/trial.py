@@ -30,6 +30,7 @@ from ensemble_runtime.data.storage.cache import fetch
 from ensemble_runtime.programs.functions.project.scratch import is_in_scratch
 from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
 from ensemble_runtime.programs.verification.transforms import TransformCheck
+from ensemble_runtime.util.optional_dependencies import reduce_garbage_collection
 from ensemblectl.saving.checking.isolation import Isolation, prepare_python
 from ensemblectl.saving.packing.outside import OpenedFiles, record_opened_files
 
@@ -180,6 +181,7 @@ def _list_modules() -> set[str]:
 
 
 def _main() -> None:
+    reduce_garbage_collection()
     folder = Path.cwd()
     request = TrialRequest.model_validate_json((folder / _REQUEST).read_bytes())
     sys.meta_path[sys.meta_path.index(PathFinder)] = _HidingFinder(request.hidden_modules, request.hidden_packages)

@@ -11,7 +11,7 @@ import posixpath
 import shutil
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -31,7 +31,7 @@ from ensemblectl.saving.project.build import build_project, describe_failure_wit
 from ensemblectl.saving.project.files.unstored import WrittenFiles
 from ensemblectl.saving.project.messages import NO_MEMBER, BuildRequest, Request, Survey
 from ensemblectl.saving.project.overlay import open_overlay
-from ensemblectl.saving.project.processes import run_step
+from ensemblectl.saving.project.processes import run_step, start_step
 from ensemblectl.saving.project.storing import ProjectFiles, store_project
 from ensemblectl.saving.project.survey import survey_project
 from ensemblectl.saving.reading.data_files import DataFiles, read_data
@@ -44,6 +44,9 @@ from ensemblectl.saving.reading.file_records import (
 from ensemblectl.saving.report import SaveReport
 from ensemblectl.saving.writing.folder import DRAFT_PREFIX
 from ensemblectl.saving.writing.settings.argument import read_argument
+
+RunBuild = Callable[[BuildRequest], SaveReport]
+_run_new_build: RunBuild = partial(run_step, build_project)
 
 
 @dataclass(frozen=True)
@@ -136,7 +139,17 @@ def run_survey(request: Request, live: ReferenceResults | None = None) -> Survey
     return survey if live is None else _adopt_reference(survey, live, request.surveyed_rows)
 
 
-def save_project(request: Request, survey: Survey) -> SaveReport:
+def save_project(request: Request) -> SaveReport:
+    """Survey and store a project, and write its folder. The second interpreter starts while the first one works.
+
+    Raises:
+        EnsembleError: See `run_survey` and `save_surveyed_project`.
+    """
+    with start_step(build_project) as run_build:
+        return save_surveyed_project(request, run_survey(request), run_build)
+
+
+def save_surveyed_project(request: Request, survey: Survey, run_build: RunBuild = _run_new_build) -> SaveReport:
     """Store a project, and write its folder.
 
     Raises:
@@ -157,7 +170,7 @@ def save_project(request: Request, survey: Survey) -> SaveReport:
             files.paths,
         )
         try:
-            report = _build(build)
+            report = _build(build, run_build)
         except EnsembleError as error:
             error.args = ("\n".join([str(error), *_list_hints(files)]),)
             raise
@@ -203,12 +216,12 @@ def _count_large_files(folder: Path) -> int | None:
     return len(roles.intersection(LARGE_FILE_ROLES)) if PROJECT_ROLE in roles else None
 
 
-def _build(build: BuildRequest) -> SaveReport:
+def _build(build: BuildRequest, run_build: RunBuild) -> SaveReport:
     """Write the folder with members, or else without any, because an exporter may fail in any way."""
     destination = build.request.destination
     drafts = set(destination.glob(f"{DRAFT_PREFIX}*"))
     try:
-        return run_step(build_project, build)
+        return run_build(build)
     except (ReproductionError, DependenceError):
         raise
     except EnsembleError as error:
@@ -220,7 +233,7 @@ def _build(build: BuildRequest) -> SaveReport:
         for draft in set(destination.glob(f"{DRAFT_PREFIX}*")) - drafts:  # a crash leaves one behind
             shutil.rmtree(draft, ignore_errors=True)
     Progress().show("trying again without members", is_slow=True)
-    return run_step(build_project, replace(build, obstacle=obstacle))
+    return _run_new_build(replace(build, obstacle=obstacle))
 
 
 def _list_hints(files: ProjectFiles) -> list[str]:

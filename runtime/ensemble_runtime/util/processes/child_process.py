@@ -32,6 +32,7 @@ from multiprocessing.connection import Connection, Pipe, wait
 from typing import IO, Any, NoReturn, Self
 
 from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.util.optional_dependencies import reduce_garbage_collection
 from ensemble_runtime.util.processes.lifetime import describe_exit, die_with_parent
 
 logger = logging.getLogger(__name__)
@@ -216,6 +217,8 @@ class SpawnedChild(ChildProcess):
         return self._process.wait()
 
     def end(self) -> None:
+        if self.pipe.closed and self._process.returncode is not None:  # it has ended, and its pid may be another's
+            return
         if self._needs_cleanup:
             self._process.send_signal(signal.SIGINT)
             with suppress(subprocess.TimeoutExpired):
@@ -242,6 +245,7 @@ def _start_spawned(parent: int, death_signal: int, pipe: Connection) -> object:
         die_with_parent(parent, death_signal)
     os.set_inheritable(pipe.fileno(), False)
     faulthandler.enable(all_threads=False)
+    reduce_garbage_collection()
     work = pipe.recv()
     return work(pipe)
 

@@ -1,4 +1,4 @@
-"""The settings that the libraries of a fork server read once, when they are imported."""
+"""The settings that the model libraries read once, when they are imported."""
 
 from __future__ import annotations
 
@@ -11,5 +11,10 @@ _OPENMP_SPINS = 3000
 def set_thread_defaults() -> None:
     """Call this before any model library or NumPy is imported. `devices.threads` sizes the pools after the fork."""
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # its threads would not survive a fork
+    limit_openmp_spins()
+
+
+def limit_openmp_spins() -> None:
+    """Keep OpenMP fast on busy cores, with the same threads and results. Call this before it is loaded."""
     if "OMP_WAIT_POLICY" not in os.environ:
         os.environ.setdefault("GOMP_SPINCOUNT", str(_OPENMP_SPINS))
