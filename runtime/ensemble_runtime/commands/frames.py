@@ -10,7 +10,7 @@ import json
 import os
 import secrets
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
 from multiprocessing.connection import Connection
@@ -56,7 +56,7 @@ _CHECK_SECONDS = 0.05
 
 
 class _OwnMethods(Members):
-    def choose_place(self, member: str, size: int) -> Place:
+    def choose_place(self, member: str, size: Hashable) -> Place:
         return Place.OWN_METHOD
 
     def predict(self, call: MemberCall) -> Tensors:

@@ -1,11 +1,9 @@
 """Accelerates the scikit-learn estimators of a `predict` function that have no member.
 
 Their arguments or results do not fit tensors, as for a separate `transform` or a sparse matrix. They get the steps that
-a member's engines would (`engines.pipelines`), directly on the function's own arguments. The own method runs instead:
-
-- if the estimator or the library's settings have changed;
-- for the first calls with each schema and for later samples, which are compared and timed;
-- whenever the steps raise, so every error is the library's.
+a member's engines would (`engines.pipelines`), directly on the function's own arguments. `call_guarded` guards them as
+it does a member. The steps skip the library's validation, so the first calls with each schema are samples, and the own
+method runs if the library's settings have changed.
 
 An estimator with the user's code in it stays in the library, which calls its accelerated parts. The calls are counted
 by the name of the estimator's class, because the workers know no other.
@@ -20,15 +18,17 @@ import threading
 import time
 from collections.abc import Callable, Hashable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.models.backends.trees.composites import list_outermost_estimators
-from ensemble_runtime.programs.calls.place_selection import PlaceSelection
+from ensemble_runtime.programs.calls.place_selection import MethodPlaces
+from ensemble_runtime.programs.functions.predict.guarded_calls import GuardedMethod, call_guarded
 from ensemble_runtime.programs.functions.predict.methods import Method, is_routed, route_method
 from ensemble_runtime.programs.functions.predict.state import ModelState
-from ensemble_runtime.programs.transforms.worker_interface import Place
+from ensemble_runtime.programs.transforms.worker_interface import CallGuard, CallSample, Place
 
 if TYPE_CHECKING:
     from ensemble_runtime.models.engines.pipelines.direct import DirectMethod
@@ -89,21 +89,24 @@ def _attach(estimator: Any, calls: DirectCalls, *, compiles_trees: bool) -> bool
     methods, has_trees = compile_methods(estimator, compiles_trees=compiles_trees)
     if methods:
         state = ModelState(estimator)
-        for name, method in methods.items():
-            route_method(estimator, name, GuardedCall(type(estimator).__name__, method, state, calls))
+        for name, steps in methods.items():
+            target = GuardedMethod(type(estimator).__name__, name, state)
+            route_method(estimator, name, GuardedCall(target, steps, calls))
         logger.info("a %s without a member is accelerated in %s", type(estimator).__name__, ", ".join(methods))
     return has_trees
 
 
-class GuardedCall:
-    """The handler of one method of one estimator."""
+class GuardedCall(CallGuard):
+    """The handler of one method of one estimator, and its guard. The size class of a call is its schema."""
 
-    def __init__(self, name: str, method: DirectMethod, state: ModelState, calls: DirectCalls) -> None:
-        self._name = name
-        self._method = method
-        self._state = state
+    served = CallOutcome.ENGINE
+    read_clock = staticmethod(time.process_time)  # other processes share the core
+
+    def __init__(self, target: GuardedMethod, steps: DirectMethod, calls: DirectCalls) -> None:
+        self._target = target
+        self._steps = steps
         self._calls = calls
-        self._selections: dict[Hashable, PlaceSelection] = {}
+        self._places = MethodPlaces()
         self._is_switched_off = False
 
     def __call__(self, own: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -112,48 +115,46 @@ class GuardedCall:
         _thread.is_in_call = True
         try:
             is_plain_call = len(args) == 1 and not kwargs
-            if is_plain_call and not self._is_switched_off:
-                return self._call(own, args[0])
-            self._calls.count_call(self._name, CallOutcome.SWITCHED_OFF if is_plain_call else CallOutcome.ARGUMENTS)
-            return own(*args, **kwargs)
+            schema = self._steps.describe_schema(args[0]) if is_plain_call else None
+            call_steps = partial(self._try_steps, args)
+            return call_guarded(self, self._target, schema, call_steps, partial(own, *args, **kwargs))
         finally:
             _thread.is_in_call = False
 
-    def _call(self, own: Method, features: Any) -> Any:
-        selection = self._find_selection(features)
-        if selection is None:
-            output = CallOutcome.ARGUMENTS
-        elif (place := selection.choose()) is Place.BOTH:
-            return self._sample(selection, own, features)
-        else:
-            output = self._try_steps(features) if place is Place.MEMBER else selection.reason
-        is_served = type(output) is not CallOutcome
-        self._calls.count_call(self._name, CallOutcome.ENGINE if is_served else output)
-        return output if is_served else own(features)
-
-    def _find_selection(self, features: Any) -> PlaceSelection | None:
-        schema = self._method.describe_schema(features)
-        if schema is not None and schema not in self._selections and len(self._selections) < _MAX_SCHEMAS:
-            self._selections[schema] = PlaceSelection()
-        return self._selections.get(schema)
-
-    def _try_steps(self, features: Any) -> Any:
-        """Return the output of the steps, or else the `CallOutcome` that says why they have none."""
+    def _try_steps(self, args: tuple[Any, ...]) -> Any:
         with suppress(Exception):  # the library decides whether the input is invalid, and with which error
-            return self._method(features) if self._state.is_unchanged() else CallOutcome.MODEL_CHANGED
+            return self._steps(*args)
         return CallOutcome.DOMAIN
 
-    def _sample(self, selection: PlaceSelection, own: Method, features: Any) -> Any:
-        """Return the own method's output. If that raises, the schema remains unverified."""
-        started = time.process_time()
-        output = self._try_steps(features)
-        obstacle = output if type(output) is CallOutcome else None
-        self._calls.count_call(self._name, obstacle or CallOutcome.SAMPLE)
-        switched = time.process_time()
-        expected = own(features)
-        selection.record(time.process_time() - switched, None if obstacle else switched - started)
-        selection.reason = obstacle or CallOutcome.SLOWER
-        if obstacle is None and not self._method.is_same_output(output, expected):
-            self._is_switched_off = True
-            logger.warning("a %s now runs in its library, because its steps had another result", self._name)
-        return expected
+    def choose_place(self, member: str, size: Hashable) -> Place:
+        """See `CallGuard.choose_place`."""
+        schemas = self._places.selections
+        is_untracked = size not in schemas and len(schemas) >= _MAX_SCHEMAS
+        if self._is_switched_off:
+            place, reason = Place.OWN_METHOD, CallOutcome.SWITCHED_OFF
+        elif size is None or is_untracked:
+            place, reason = Place.OWN_METHOD, CallOutcome.ARGUMENTS
+        else:
+            place, reason = self._places.choose(size)
+        if place is Place.OWN_METHOD or place is Place.PLAIN_METHOD:
+            self.count_call(member, reason)
+        return place
+
+    def record_sample(self, sample: CallSample) -> bool:
+        """See `CallGuard.record_sample`. The steps return tables and sparse matrices, whose labels count too."""
+        self._places.record(sample)
+        if sample.obstacle is None and not self._steps.is_same_output(sample.actual, sample.expected):
+            self.switch_off(sample.member, "its steps had another result")
+        return False  # the library's own object is at hand
+
+    def handle_missed_error(self, member: str) -> None:
+        """The steps skip the library's validation. Its error only leaves this schema unverified."""
+
+    def switch_off(self, member: str, reason: str) -> None:
+        """See `CallGuard.switch_off`."""
+        self._is_switched_off = True
+        logger.warning("a %s now runs in its library, because %s", member, reason)
+
+    def count_call(self, member: str, outcome: CallOutcome) -> None:
+        """See `CallGuard.count_call`."""
+        self._calls.count_call(member, outcome)

@@ -1,4 +1,8 @@
-"""Compares sampled calls of members with the models' own methods, and switches off a member that differs."""
+"""The `CallGuard` of a serving worker's members: it switches off a member that differs, in all workers.
+
+`EngineGuard` compares the outputs, as it does for an engine. But its reference there is the member's file, so only the
+calls that are sampled here can show a fault in the conversion of the user's model to that file.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,7 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.engines.guard import EngineGuard
 from ensemble_runtime.models.engines.tuning_cache import TuningCache
 from ensemble_runtime.programs.functions.layout import EnsembleLayout
+from ensemble_runtime.programs.functions.structures import flatten_output, to_array
 from ensemble_runtime.programs.functions.tensors.domains import declare_domains
 from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemble_runtime.programs.transforms.worker_interface import CallSample, Members, Place
@@ -104,13 +109,20 @@ class MemberGuards:
     def compare(self, sample: CallSample) -> bool:
         """Return whether a member has returned the own method's output, and switch it off if not."""
         guard = self._guards[sample.member]
-        has_same_structure = len(sample.expected) == len(sample.actual)
+        expected = _list_arrays(sample.expected)
+        actual = _list_arrays(sample.actual)
+        has_same_structure = len(expected) == len(actual)
         if has_same_structure:
-            guard.compare(sample.expected, sample.actual, time.perf_counter())
+            guard.compare(expected, actual, time.perf_counter())
         if has_same_structure and not guard.is_demoted:
             return True
         self.switch_off(sample.member, "their outputs have differed")
         return False
+
+
+def _list_arrays(output: Any) -> list[Array]:
+    _, leaves = flatten_output(output)
+    return list(map(to_array, leaves))
 
 
 class GuardedMembers(Members):

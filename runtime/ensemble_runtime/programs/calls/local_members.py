@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 
@@ -19,7 +19,7 @@ from ensemble_runtime.models.backends.base import Model
 from ensemble_runtime.models.backends.checks import summarize_error
 from ensemble_runtime.programs.calls.guarded_members import GuardedMembers, MemberGuards, WorkerCounters
 from ensemble_runtime.programs.calls.local_rule import LocalRule
-from ensemble_runtime.programs.calls.place_selection import PlaceSelection
+from ensemble_runtime.programs.calls.place_selection import MethodPlaces
 from ensemble_runtime.programs.functions.pickled.member import concatenate
 from ensemble_runtime.programs.transforms.base import Array, Tensors, TransformError
 from ensemble_runtime.programs.transforms.chain import count_rows
@@ -56,10 +56,9 @@ class LocalMembers(GuardedMembers):
                 self._members[member.name] = _describe_member(config, index, models[member.name])
             else:
                 self._absences[member.name] = CallOutcome.LOADING if has_engines(member) else CallOutcome.NO_ENGINE
-        self._blanks = [np.zeros(tuple(map(abs, spec.shape)), spec.numpy) for spec in config.inputs]
+        self._blanks = {spec.name: np.zeros((1, *map(abs, spec.shape)), spec.numpy) for spec in config.inputs}
         """For each input, a row for the members that do not read it."""
-        self._input_names = [spec.name for spec in config.inputs]
-        self._selections: dict[tuple[str, int], PlaceSelection] = defaultdict(PlaceSelection)
+        self._places: dict[str, MethodPlaces] = defaultdict(MethodPlaces)
         self._unknown_categories: dict[int, list[tuple[str, str]]] = {}
         self._get_rule = lru_cache(partial(LocalRule, config))
         self._rule: LocalRule | None = None
@@ -72,23 +71,24 @@ class LocalMembers(GuardedMembers):
         """See `GuardedMembers.begin`."""
         self._unknown_categories.clear()
 
-    def choose_place(self, member: str, size: int) -> Place:
+    def choose_place(self, member: str, size: Hashable) -> Place:
         """See `Members.choose_place`."""
         if member in self._absences:
             return self._choose_own_method(member, self._absences[member])
         if self._guards.is_switched_off(member):
             return self._choose_own_method(member, CallOutcome.SWITCHED_OFF)
-        selection = self._selections[member, size]
-        place = selection.choose()
-        return self._choose_own_method(member, selection.reason) if place is Place.OWN_METHOD else place
+        place, reason = self._places[member].choose(size)
+        if place is Place.OWN_METHOD or place is Place.PLAIN_METHOD:
+            self.count_call(member, reason)
+        return place
 
     def record_sample(self, sample: CallSample) -> bool:
         """See `Members.record_sample`."""
-        selection = self._selections[sample.member, sample.size]
-        selection.record(sample.own_seconds, sample.member_seconds)
-        selection.reason = sample.obstacle or CallOutcome.SLOWER
+        places = self._places[sample.member]
+        places.record(sample)
         if sample.member_seconds is not None:
-            self._counters.publish_call_times(self._members[sample.member].index, *selection.get_seconds())
+            seconds = places.selections[sample.size].get_seconds()
+            self._counters.publish_call_times(self._members[sample.member].index, *seconds)
         return super().record_sample(sample)
 
     def take_unknown_categories(self, first: int, count: int) -> Sequence[tuple[int, str, str]]:
@@ -118,10 +118,10 @@ class LocalMembers(GuardedMembers):
     def _run_members(self, call: MemberCall) -> Tensors:
         count = count_rows(call.rows)
         inputs = []
-        for name, blank in zip(self._input_names, self._blanks, strict=True):
+        for name, blank in self._blanks.items():
             values = call.rows.get(name)
             if values is None:
-                values = blank[np.newaxis].repeat(count, axis=0)
+                values = blank if count == 1 else blank.repeat(count, axis=0)
             inputs.append(values.astype(blank.dtype) if values.dtype.hasobject else values)
 
         outputs: dict[str, Array] = {}
@@ -133,12 +133,13 @@ class LocalMembers(GuardedMembers):
     def _run_member(self, name: str, inputs: Sequence[Array], owners: Sequence[int]) -> dict[str, Array]:
         member = self._members[name]
         # The own method would get all rows of a call at once too.
-        size = len(owners) if self._has_own_methods else member.batch_size
+        if self._has_own_methods or len(owners) <= member.batch_size:
+            return self._run_batch(name, member, inputs, owners)
         batches = []
-        for first in range(0, len(owners), size):
-            rows = slice(first, first + size)
+        for first in range(0, len(owners), member.batch_size):
+            rows = slice(first, first + member.batch_size)
             batches.append(self._run_batch(name, member, [values[rows] for values in inputs], owners[rows]))
-        return batches[0] if len(batches) == 1 else concatenate(batches)
+        return concatenate(batches)
 
     def _run_batch(
         self, name: str, member: _LoadedMember, inputs: Sequence[Array], owners: Sequence[int]

@@ -1,6 +1,10 @@
 """Pads the tokens of a worker's calls for cells on GPUs, and checks on live calls that this changes no output.
 
 On a CPU, a padding token costs as much as a real one and a batch gains little, so calls keep their lengths there.
+
+Two things separate this from its relatives. `backends.tokenizer` pads tokens that it has made itself, so it knows their
+meaning, while these are arrays from the user's code, of which only `save` has seen that padding is harmless. And unlike
+in `call_guarded`, the reference is the same cell without the padding, after a call that several records have shared.
 """
 
 from __future__ import annotations

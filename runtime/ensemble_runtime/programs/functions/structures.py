@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import sys
 from collections import namedtuple
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import FunctionType
@@ -84,6 +85,24 @@ def _holds_scalars(values: list[Any]) -> bool:
         return True
     first = values[0]
     return _holds_scalars(first) if isinstance(first, list) else isinstance(first, _SCALAR_TYPES)
+
+
+def list_plain_arrays(structure: Structure, arguments: Any) -> Sequence[Any] | None:
+    """Return the leaves of arguments that have a structure, if they are only NumPy's or torch's own arrays. Else None.
+
+    Most calls of networks have this form, and `flatten_arguments` takes as long as a small network. Only the outer
+    level of the structure is compared.
+    """
+    if structure.kind == "leaf":
+        leaves: Sequence[Any] = (arguments,)
+    elif structure.kind == "tuple" and type(arguments) is tuple and len(arguments) == len(structure.children):
+        leaves = arguments
+    elif structure.kind == "mapping" and type(arguments) is dict and tuple(arguments) == structure.keys:
+        leaves = tuple(arguments.values())
+    else:
+        return None
+    array_types = {np.ndarray, getattr(sys.modules.get("torch"), "Tensor", None)}
+    return leaves if array_types.issuperset(map(type, leaves)) else None
 
 
 def flatten_arguments(arguments: object, *, keeps_methods: bool = True) -> tuple[Structure, list[Any]]:

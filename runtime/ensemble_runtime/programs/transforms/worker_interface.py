@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import Path
@@ -20,7 +20,7 @@ import orjson
 from ensemble_runtime.config.call_outcomes import UNFIT, CallOutcome
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import Transformable
-from ensemble_runtime.programs.transforms.base import Array, InvalidItemError, Tensors, Transform, TransformError
+from ensemble_runtime.programs.transforms.base import InvalidItemError, Tensors, Transform, TransformError
 from ensemble_runtime.programs.transforms.chain import Chain
 
 WHOLE_RESULT = "#result"
@@ -93,6 +93,8 @@ class Place(Enum):
 
     MEMBER = auto()
     OWN_METHOD = auto()
+    PLAIN_METHOD = auto()
+    """The own method, which has won so often that the next calls need not be routed."""
     BOTH = auto()
 
 
@@ -100,30 +102,53 @@ class CallSample(NamedTuple):
     """A call that has run in both places."""
 
     member: str
-    size: int
+    size: Hashable
     """The size class of its arguments."""
     own_seconds: float
     member_seconds: float | None = None
     """With the guards and the conversions. It is None if the call did not fit the member."""
-    expected: Sequence[Array] = ()
-    """The arrays of the own method's output."""
-    actual: Sequence[Array] = ()
+    expected: Any = None
+    """The own method's output."""
+    actual: Any = None
     obstacle: CallOutcome | None = None
     """Why the call did not fit the member."""
 
 
-class Members(ABC):
-    """The members, as a record's code reaches them. By default, they compute each call that fits."""
+class CallGuard:
+    """The decisions of `guarded_calls.call_guarded`. By default, the member computes each call that fits."""
+
+    served = CallOutcome.CELL
+    """The outcome of a call that a member has served."""
+    read_clock: Callable[[], float] = staticmethod(time.perf_counter)
+
+    def choose_place(self, member: str, size: Hashable) -> Place:
+        """Return where a call runs, given the size class of its arguments. Count it if that is the own method."""
+        return Place.MEMBER
+
+    def record_sample(self, sample: CallSample) -> bool:
+        """Receive a call that has run in both places, and return whether the member's output is valid."""
+        return True
+
+    def handle_missed_error(self, member: str) -> None:
+        """Receive a call on which the own method has raised an exception, and the member has not."""
+        self.switch_off(member, "that method has raised an exception where the member has not")
+
+    def switch_off(self, member: str, reason: str) -> None:
+        """Keep all further calls from a member. Only a server has further calls."""
+
+    def count_call(self, member: str, outcome: CallOutcome) -> None:
+        """Count a call that `choose_place` has offered to a member."""
+
+
+class Members(CallGuard, ABC):
+    """The members, as a record's code reaches them."""
 
     runs_side_by_side = True
     """Whether a call of several members takes no longer than one of the slowest."""
     overlaps_calls = False
     """Whether several threads may be in `predict` at once."""
-    served = CallOutcome.CELL
-    """The outcome of a call that a member has served."""
     position = 0
     """That of the running record among those that run together."""
-    read_clock: Callable[[], float] = staticmethod(time.perf_counter)
 
     @abstractmethod
     def predict(self, call: MemberCall) -> Tensors:
@@ -137,27 +162,16 @@ class Members(ABC):
         """Return the outputs of a call, given those for its rows from `pad_rows`."""
         return outputs
 
-    def choose_place(self, member: str, size: int) -> Place:
-        """Return where a call of `predict` runs, given the size class of its arguments. Count it for `OWN_METHOD`."""
-        return Place.MEMBER
-
     def is_in_domain(self, member: str, rows: Tensors, get_argument: Callable[[], Any]) -> bool:
         """Return whether a member is known to equal its model on a call. `get_argument` returns its first argument."""
         return True
 
-    def record_sample(self, sample: CallSample) -> bool:
-        """Receive a call that has run in both places, and return whether the member's output is valid."""
-        return True
-
-    def switch_off(self, member: str, reason: str) -> None:  # noqa: B027  # only a server has further calls
-        """Keep all further calls from a member."""
-
     def count_call(self, member: str, outcome: CallOutcome) -> None:
-        """Count a call of `predict` that `choose_place` has offered to a member."""
+        """See `CallGuard.count_call`."""
         if outcome in UNFIT:
             self.count_original_call()
 
-    def count_original_call(self) -> None:  # noqa: B027
+    def count_original_call(self) -> None:
         """Count a call that did not fit its member."""
 
 

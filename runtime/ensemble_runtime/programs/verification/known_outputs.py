@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 
 from ensemble_runtime.checks.outputs import relative_difference
 from ensemble_runtime.checks.results import decode_texts
@@ -14,7 +14,7 @@ from ensemble_runtime.programs.transforms.worker_interface import CallSample, Me
 class OwnMethods(Members):
     """Leaves every call to the model's own method, without converting its arguments."""
 
-    def choose_place(self, member: str, size: int) -> Place:
+    def choose_place(self, member: str, size: Hashable) -> Place:
         """See `Members.choose_place`."""
         return Place.OWN_METHOD
 
@@ -47,7 +47,7 @@ class KnownOutputs(Members):
         self._tolerance = (COMPILED_HALF if is_reduced_precision else FP32).relative
         self._place = Place.BOTH if runs_own_methods else Place.MEMBER
 
-    def choose_place(self, member: str, size: int) -> Place:
+    def choose_place(self, member: str, size: Hashable) -> Place:
         """See `Members.choose_place`."""
         return self._place
 

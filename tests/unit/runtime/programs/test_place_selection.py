@@ -5,8 +5,9 @@ from collections import Counter
 
 import pytest
 
-from ensemble_runtime.programs.calls.place_selection import PlaceSelection
-from ensemble_runtime.programs.transforms.worker_interface import Place
+from ensemble_runtime.config.call_outcomes import CallOutcome
+from ensemble_runtime.programs.calls.place_selection import MethodPlaces, PlaceSelection
+from ensemble_runtime.programs.transforms.worker_interface import CallSample, Place
 
 
 def count_places(selection, own_seconds, member_seconds, calls):
@@ -68,3 +69,34 @@ def test_samples_never_end_and_add_little_to_the_faster_place():
         places = count_places(selection, own_seconds, member_seconds, 10_000)
         added_seconds = places[Place.BOTH] * max(own_seconds, member_seconds)
         assert 0 < added_seconds < 0.011 * 10_000 * min(own_seconds, member_seconds)
+
+
+def count_method_places(places, member_seconds_by_size, calls):
+    counts = Counter()
+    for _ in range(calls):
+        for size, member_seconds in member_seconds_by_size.items():
+            place, _ = places.choose(size)
+            counts[place] += 1
+            if place is Place.BOTH:
+                obstacle = CallOutcome.DOMAIN if member_seconds is None else None
+                places.record(CallSample("member", size, 0.01, member_seconds, obstacle=obstacle))
+    return counts
+
+
+@pytest.mark.parametrize(
+    ("member_seconds_by_size", "steps_aside"),
+    [({1: 0.02, 5: 0.03}, True), ({1: 0.02, 5: 0.001}, False), ({1: None}, False)],
+    ids=["always slower", "faster for large calls", "outside its domain"],
+)
+def test_plain_method_returns_only_where_no_size_gains(member_seconds_by_size, steps_aside):
+    counts = count_method_places(MethodPlaces(), member_seconds_by_size, 200)
+
+    assert (Place.PLAIN_METHOD in counts) == steps_aside
+
+
+def test_member_that_becomes_faster_ends_the_plain_method():
+    places = MethodPlaces()
+    count_method_places(places, {1: 0.02}, 100)
+    count_method_places(places, {1: 0.001}, 500)
+
+    assert set(count_method_places(places, {1: 0.001}, 100)) <= {Place.MEMBER, Place.BOTH}

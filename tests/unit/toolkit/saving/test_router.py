@@ -10,8 +10,9 @@ import numpy as np
 import pytest
 
 import ensemblectl
+from ensemble_runtime.programs.functions.predict import methods
 from ensemble_runtime.programs.functions.predict import state as state_module
-from ensemble_runtime.programs.functions.predict.methods import route_method
+from ensemble_runtime.programs.functions.predict.methods import is_routed, route_method
 from ensemble_runtime.programs.functions.predict.state import ModelState
 from ensemble_runtime.programs.functions.predict.weights import MAX_COMPARED_BYTES
 from ensemble_runtime.programs.transforms.registry import fetch_transform_files, load_chain
@@ -67,10 +68,12 @@ class FrozenMember(Members):
 
     def __init__(self, output, place):
         self.calls = 0
+        self.offers = 0
         self._output = output
         self._place = place
 
     def choose_place(self, member, size):
+        self.offers += 1
         return self._place
 
     def predict(self, call):
@@ -105,6 +108,50 @@ def test_changed_model_runs_its_own_method_until_it_is_changed_back(load_functio
         ((result,),) = transform.run_requests([[transform.reader.read(record)]], RunContext(frozenset(), member))
         assert result.tensors["prediction"] == pytest.approx(predict(record))
         assert member.calls - calls == (record["value"] == 1)
+
+
+def run_record(transform, member):
+    record = transform.reader.read({"x": 1.0, "change": "none", "value": 1.0})
+    ((result,),) = transform.run_requests([[record]], RunContext(frozenset(), member))
+    return result.tensors["prediction"]
+
+
+def test_slower_member_is_offered_no_call_for_a_second(load_function, monkeypatch):
+    clock = SimpleNamespace(now=100.0)
+    monkeypatch.setattr(methods, "monotonic", lambda: clock.now)
+    transform = load_function()
+    member = FrozenMember(f"{transform.context.parts.outputs[0].name}@m", Place.PLAIN_METHOD)
+
+    assert [run_record(transform, member) for _ in range(5)] == [3.0] * 5
+    assert (member.offers, member.calls) == (1, 0)
+    clock.now += 1.01
+    assert run_record(transform, member) == 3.0
+    assert member.offers == 2
+
+
+def test_route_is_never_suspended_beside_a_replaced_member(load_function, monkeypatch):
+    """Several sets of weights may share one network, whose plain method would bypass the replaced one."""
+    transform = load_function()
+    monkeypatch.setattr(transform, "find_replaced_members", lambda _: frozenset({"other"}))
+    member = FrozenMember(f"{transform.context.parts.outputs[0].name}@m", Place.PLAIN_METHOD)
+
+    assert [run_record(transform, member) for _ in range(3)] == [3.0] * 3
+    assert member.offers == 3
+
+
+@pytest.mark.parametrize("is_attribute", [False, True])
+def test_suspended_route_also_bypasses_a_captured_method(is_attribute):
+    scorer = Scorer(SimpleNamespace(gain=1.0))
+    if is_attribute:
+        scorer.predict = scorer.predict
+    rows = np.ones((1, 2))
+    with methods.route_methods(scorer, {"predict": lambda *_: "routed"}):
+        captured = scorer.predict
+        methods.suspend_route(scorer, "predict", 60)
+        assert scorer.predict(rows) == captured(rows) == 2
+        assert is_routed(scorer)
+        methods.suspend_route(scorer, "predict", 0)
+        assert scorer.predict(rows) == captured(rows) == "routed"
 
 
 def test_copy_and_pickle_of_a_routed_model_have_the_own_method():

@@ -7,7 +7,7 @@ dtype or a type on the way. So a plan counts only if the function still returns 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 
 from ensemble_runtime.checks.requests import RowBatch, StoredRequest
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
@@ -98,7 +98,7 @@ class _CaseRecorder(Members):
         inputs = encode_sample(self._signature.layout.record, run.sample)
         return StoredRequest(inputs, stack_results(run.results, self._signature.results or ()), self._batches)
 
-    def choose_place(self, member: str, size: int) -> Place:
+    def choose_place(self, member: str, size: Hashable) -> Place:
         """See `Members.choose_place`."""
         if self._is_computing:
             return Place.OWN_METHOD

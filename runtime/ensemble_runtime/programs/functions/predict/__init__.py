@@ -7,7 +7,7 @@ calls to the `router`. A member computes a call only if all of these hold, and o
 - The model is as the member was built from it (`state`).
 - The member gets arguments that equal the function's (`arguments`, `native_inputs` and `routes`).
 - Their values are in the member's domain (`functions.tensors.domains`).
-- The worker's `Members` choose it. They also decide which calls run on both, to be compared.
+- The worker's `Members` choose it. They also decide which calls run on both, to be compared (`guarded_calls`).
 
 `whole` has the member of a function without planned calls.
 """

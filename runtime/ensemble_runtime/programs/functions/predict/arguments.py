@@ -13,7 +13,7 @@ from ensemble_runtime.data.tables.frame_columns import NUMBERS_SUFFIX, Column
 from ensemble_runtime.data.tables.frames import get_null, list_categories
 from ensemble_runtime.programs.functions.inputs.record_arguments import is_null
 from ensemble_runtime.programs.functions.layout import Form, Leaf, MemberLayout, PlannedCall
-from ensemble_runtime.programs.functions.structures import find_form, flatten_arguments, to_array
+from ensemble_runtime.programs.functions.structures import find_form, flatten_arguments, list_plain_arrays, to_array
 
 _NUMBER_KINDS = "biuf"
 
@@ -49,8 +49,9 @@ def check_leaves(member: MemberLayout, arguments: Any) -> None:
     Raises:
         TypeError: The member would get another type or fewer digits than the original model, or cut off a gradient.
     """
-    is_one_leaf = find_form(arguments) is not None
-    leaves = [arguments] if is_one_leaf else flatten_arguments(arguments)[1]
+    leaves = list_plain_arrays(member.arguments.structure, arguments)
+    if leaves is None:
+        leaves = flatten_arguments(arguments)[1] if find_form(arguments) is None else [arguments]
     if needs_gradients(leaves):
         raise TypeError("a gradient would have to cross the call")
     if member.arguments.is_serialized:

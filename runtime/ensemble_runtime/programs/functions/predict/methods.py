@@ -10,7 +10,9 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
+from time import monotonic
 from typing import Any
 
 CALL = "__call__"
@@ -21,17 +23,25 @@ Handler = Callable[[Method, tuple[Any, ...], dict[str, Any]], Any]
 """Returns the output of a call, given the model's own method, and the positional and the keyword arguments."""
 
 
+@dataclass(slots=True)
+class _Routing:
+    handler: Handler
+    resume_time: float = 0.0
+    """The `time.monotonic` until which the calls bypass the handler."""
+
+
 class _BoundRoute:
     """Stands in for a bound method, with its attributes and its signature."""
 
-    def __init__(self, own: Method, handler: Handler) -> None:
+    def __init__(self, own: Method, routing: _Routing) -> None:
         self.__wrapped__ = own
-        self._handler = handler
+        self._routing = routing
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        if is_torch_tracing():  # the trace would keep a member's output as a constant
+        # A trace would keep a member's output as a constant.
+        if monotonic() < self._routing.resume_time or is_torch_tracing():
             return self.__wrapped__(*args, **kwargs)
-        return self._handler(self.__wrapped__, args, kwargs)
+        return self._routing.handler(self.__wrapped__, args, kwargs)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__wrapped__, name)
@@ -45,17 +55,18 @@ class _RoutingDescriptor:
 
     def __init__(self, own: Any) -> None:
         self.own = own
-        self.handlers: dict[int, Handler] = {}
+        self.routings: dict[int, _Routing] = {}
         """By the `id` of each routed object."""
         self.find_handler: Callable[[Any], Handler | None] | None = None
         """See `watch_method`."""
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         own = self.own.__get__(instance, owner)
-        handler = self.handlers.get(id(instance))
-        if handler is None and self.find_handler is not None:
-            handler = self.find_handler(instance)
-        return own if handler is None else _BoundRoute(own, handler)
+        routing = self.routings.get(id(instance))
+        if routing is not None:
+            return own if monotonic() < routing.resume_time else _BoundRoute(own, routing)
+        handler = None if self.find_handler is None else self.find_handler(instance)
+        return own if handler is None else _BoundRoute(own, _Routing(handler))
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A class that is pickled with its code gets its own method back."""
@@ -72,7 +83,7 @@ def route_method(model: Any, name: str, handler: Handler) -> Callable[[], object
     attributes = getattr(model, "__dict__", {})
     if name != CALL and name in attributes:
         own = attributes[name]
-        attributes[name] = _BoundRoute(own, handler)
+        attributes[name] = _BoundRoute(own, _Routing(handler))
         return partial(attributes.update, {name: own})
     return _route_in_class(model, name, handler)
 
@@ -93,9 +104,9 @@ def _route_in_class(model: Any, name: str, handler: Handler) -> Callable[[], obj
     descriptor = None if isinstance(model, partial) else _provide_descriptor(owner, name)
     if descriptor is None:
         return None
-    descriptor.handlers[id(model)] = handler
+    descriptor.routings[id(model)] = _Routing(handler)
     if descriptor is defined:
-        return partial(descriptor.handlers.pop, id(model))
+        return partial(descriptor.routings.pop, id(model))
     return partial(delattr, owner, name) if defined is None else partial(setattr, owner, name, defined)
 
 
@@ -122,9 +133,26 @@ def _provide_descriptor(owner: type, name: str) -> _RoutingDescriptor | None:
     return descriptor
 
 
+def _find_routing(model: Any, name: str) -> _Routing | None:
+    attribute = inspect.getattr_static(model, name, None)
+    if isinstance(attribute, _RoutingDescriptor):
+        return attribute.routings.get(id(model))
+    return attribute._routing if isinstance(attribute, _BoundRoute) else None
+
+
+def suspend_route(model: Any, name: str, seconds: float) -> None:
+    """Give a model its plain method back for a while. No handler sees those calls."""
+    routing = _find_routing(model, name)
+    if routing is not None:
+        routing.resume_time = monotonic() + seconds
+
+
 def is_routed(model: Any) -> bool:
-    """Return whether a call of some method of a model would now go to a handler."""
-    return any(isinstance(getattr(model, name, None), _BoundRoute) for name in ROUTED_METHODS)
+    """Return whether the calls of some method of a model go to a handler, now or after a suspension."""
+    for name in ROUTED_METHODS:
+        if isinstance(getattr(model, name, None), _BoundRoute) or _find_routing(model, name) is not None:
+            return True
+    return False
 
 
 def get_own_attribute(value: Any) -> Any:

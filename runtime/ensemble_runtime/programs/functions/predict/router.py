@@ -1,4 +1,4 @@
-"""Runs each routed call on its member, on the model's own method, or on both."""
+"""Offers each routed call to its member, through `guarded_calls`, and converts its arguments and its output."""
 
 from __future__ import annotations
 
@@ -13,14 +13,13 @@ from functools import partial
 from typing import Any
 
 from ensemble_runtime.config.call_outcomes import CallOutcome
-from ensemble_runtime.config.transforms.base import format_member_output
+from ensemble_runtime.programs.functions.predict.guarded_calls import GuardedMethod, call_guarded
 from ensemble_runtime.programs.functions.predict.methods import Handler, Method, route_methods
 from ensemble_runtime.programs.functions.predict.modules import ProgramModules
 from ensemble_runtime.programs.functions.predict.routes import Route
 from ensemble_runtime.programs.functions.predict.state import ModelState
-from ensemble_runtime.programs.functions.structures import flatten_output, to_array
-from ensemble_runtime.programs.transforms.base import Array, Tensors
-from ensemble_runtime.programs.transforms.worker_interface import CallSample, MemberCall, Members, Place, are_equal_rows
+from ensemble_runtime.programs.transforms.base import Tensors
+from ensemble_runtime.programs.transforms.worker_interface import MemberCall, Members, are_equal_rows
 
 _MAX_SHARED_CALLS = 256
 """A loop over folds may be around one over flips or windows, whose outputs then wait for the next fold."""
@@ -132,51 +131,10 @@ class Router:
         if member in record.replaced:
             return self._call_replacement(record, route, state.model, args, kwargs)
 
-        members = record.members
-        place = members.choose_place(member, _measure_size(args, kwargs))
-        if place is Place.OWN_METHOD:
-            return own(*args, **kwargs)
-        if place is Place.BOTH:
-            return self._sample_call(record, route, state, own, args, kwargs)
-
-        output = self._call_if_unchanged(record, route, state, args, kwargs)
-        if type(output) is not CallOutcome:
-            members.count_call(member, members.served)
-            return output
-        members.count_call(member, output)
-        expected = own(*args, **kwargs)
-        _switch_off_if_stateful(members, member, state, output)
-        return expected
-
-    def _sample_call(
-        self, record: RecordCalls, route: Route, state: ModelState, own: Method, args: Arguments, kwargs: Keywords
-    ) -> Any:
-        """Run a call on the member and on the own method, and compare their outputs and their times."""
-        members = record.members
-        member = route.member.member
+        target = GuardedMethod(member, route.call.method, state, may_suspend=not record.replaced)
+        call_member = partial(self._call_member, record, route, state.model, args, kwargs)
         size = _measure_size(args, kwargs)
-        started = members.read_clock()
-        output = self._call_if_unchanged(record, route, state, args, kwargs)
-        obstacle = output if type(output) is CallOutcome else None
-        members.count_call(member, obstacle or CallOutcome.SAMPLE)
-
-        switched = members.read_clock()
-        try:
-            expected = own(*args, **kwargs)
-        except Exception:
-            if obstacle is None:
-                members.switch_off(member, "that method has raised an exception where the member has not")
-            raise
-        own_seconds = members.read_clock() - switched
-        if _switch_off_if_stateful(members, member, state, obstacle):
-            return expected
-        if obstacle is not None:
-            members.record_sample(CallSample(member, size, own_seconds, obstacle=obstacle))
-            return expected
-
-        arrays = _list_arrays(expected), _list_arrays(output)
-        sample = CallSample(member, size, own_seconds, switched - started, *arrays)
-        return output if members.record_sample(sample) else expected
+        return call_guarded(record.members, target, size, call_member, partial(own, *args, **kwargs))
 
     def _call_replacement(
         self, record: RecordCalls, route: Route, model: Any, args: Arguments, kwargs: Keywords
@@ -190,13 +148,6 @@ class Router:
         record.members.count_call(route.member.member, record.members.served)
         return output
 
-    def _call_if_unchanged(
-        self, record: RecordCalls, route: Route, state: ModelState, args: Arguments, kwargs: Keywords
-    ) -> Any:
-        if not state.is_unchanged():
-            return CallOutcome.MODEL_CHANGED
-        return self._call_member(record, route, state.model, args, kwargs)
-
     def _call_member(self, record: RecordCalls, route: Route, model: Any, args: Arguments, kwargs: Keywords) -> Any:
         """Return the member's output, or else the `CallOutcome` that says why it has none."""
         rows = route.encode(model, args, kwargs)
@@ -208,7 +159,7 @@ class Router:
             return CallOutcome.DOMAIN
         take_outputs = self._take_outputs if record.members.overlaps_calls else self._take_outputs_in_turn
         outputs = take_outputs(record, route, rows)
-        if format_member_output(route.member.output.tensors[0], member) not in outputs:
+        if route.first_output not in outputs:
             return CallOutcome.FAILED
         try:
             return route.codec.decode_output(route.member, outputs)
@@ -259,14 +210,6 @@ def _join_shared_call(record: RecordCalls, route: Route, rows: Tensors) -> tuple
     return shared, is_new
 
 
-def _switch_off_if_stateful(members: Members, member: str, state: ModelState, obstacle: CallOutcome | None) -> bool:
-    """Return whether the own method, which has just run, has left state behind in an unchanged model."""
-    is_stateful = obstacle is not CallOutcome.MODEL_CHANGED and state.has_kept_state()
-    if is_stateful:
-        members.switch_off(member, "that method leaves state behind")
-    return is_stateful
-
-
 def _get_first_argument(args: Arguments, kwargs: Keywords) -> Any:
     return args[0] if args else next(iter(kwargs.values()))
 
@@ -283,8 +226,3 @@ def _measure_size(args: Arguments, kwargs: Keywords) -> int:
         elif type(argument).__name__ == "DMatrix":
             values += argument.num_row() * argument.num_col()
     return values.bit_length()
-
-
-def _list_arrays(output: Any) -> list[Array]:
-    _, leaves = flatten_output(output)
-    return list(map(to_array, leaves))

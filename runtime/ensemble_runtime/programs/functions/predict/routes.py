@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.config.transforms.base import format_member_output
 from ensemble_runtime.programs.functions.layout import EnsembleLayout, Form, FunctionLayout, MemberLayout, PlannedCall
 from ensemble_runtime.programs.functions.predict.arguments import bind_arguments, check_leaves
 from ensemble_runtime.programs.functions.predict.native_inputs import unpack_native_input
@@ -37,6 +39,11 @@ class Route:
     takes_batches: bool
     frames: FrameCache
     """It is shared with the siblings."""
+
+    @cached_property
+    def first_output(self) -> str:
+        """The name that the outputs of a call have if this member has computed it."""
+        return format_member_output(self.member.output.tensors[0], self.member.member)
 
     def encode(self, model: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Tensors | None:
         """Return the rows of a call, or None if the member would not get equal arguments."""

@@ -183,7 +183,7 @@ class _DictVersions:
 
     def read(self) -> bytes:
         """Return the current versions."""
-        return self._memory[self._positions].tobytes()
+        return self._memory[self._positions].tobytes() if _HAS_DICT_VERSIONS else b""
 
 
 def _has_version(container: Any) -> bool:

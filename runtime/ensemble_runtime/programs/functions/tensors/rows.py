@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from functools import cache
 from typing import Any
@@ -12,7 +11,7 @@ import numpy as np
 from ensemble_runtime.config.transforms.base import ItemSpec, format_member_output
 from ensemble_runtime.errors import DataError
 from ensemble_runtime.programs.functions.layout import EnsembleLayout, Form, FunctionLayout, MemberLayout, Value
-from ensemble_runtime.programs.functions.structures import find_form, flatten_arguments, serialize
+from ensemble_runtime.programs.functions.structures import find_form, flatten_arguments, list_plain_arrays, serialize
 from ensemble_runtime.programs.functions.tensors.values import decode_value, encode_leaves
 from ensemble_runtime.programs.transforms.base import (
     Array,
@@ -47,11 +46,11 @@ class RowCodec:
         self._packs_rows = layout.packs_rows
         self._specs = {spec.name: spec for spec in specs}
         self._row_types = {}
-        """By function: the input and the dtype of its rows, if the result is one array or tensor."""
+        """By function: the input and the dtype of each array, if the result has nothing but arrays, side by side."""
         for function in layout.functions:
-            if _is_plain_array(function.arguments) and not layout.packs_rows:
-                spec = self._specs[function.arguments.tensors[0]]
-                self._row_types[function.name] = (spec, np.dtype(spec.numpy))
+            if _has_only_arrays(function.arguments) and not layout.packs_rows:
+                own_specs = [self._specs[name] for name in function.arguments.tensors]
+                self._row_types[function.name] = [(spec, np.dtype(spec.numpy)) for spec in own_specs]
         self._matrices = {}
         """By function: the leaf of a result that is one table, whose encoding checks all that its input needs."""
         for function in layout.functions:
@@ -74,12 +73,9 @@ class RowCodec:
 
     def encode_arguments(self, function: FunctionLayout, arguments: Any) -> Tensors:
         """Return the rows for some arguments. They are a copy, because the code may reuse or modify its arrays."""
-        values = _view_as_array(arguments) if function.name in self._row_types else None
-        if values is not None and values.ndim > 0:
-            spec, dtype = self._row_types[function.name]
-            is_convertible = values.dtype == dtype or (dtype.kind == "f" and values.dtype.kind in "biuf")
-            if is_convertible and _is_allowed_shape(values.shape[1:], spec):
-                return {spec.name: values.astype(dtype, order="C")}
+        rows = self._copy_arrays(function, arguments) if function.name in self._row_types else None
+        if rows is not None:
+            return rows
         try:
             if function.name in self._matrices and find_form(arguments) is self._matrices[function.name].form:
                 return encode_leaves(function.arguments, [arguments])
@@ -89,6 +85,22 @@ class RowCodec:
         except (ValueError, DataError) as error:
             raise UnfitRowsError(UnfitValueError(str(error))) from error
         return self.conform_rows(function, tensors)
+
+    def _copy_arrays(self, function: FunctionLayout, arguments: Any) -> Tensors | None:
+        """Return the rows of arguments that fit as they are. Any others need the checks that name their fault."""
+        leaves = list_plain_arrays(function.arguments.structure, arguments)
+        if leaves is None:
+            return None
+        rows = {}
+        for leaf, (spec, dtype) in zip(leaves, self._row_types[function.name], strict=True):
+            values = _view_as_array(leaf)
+            if values is None or values.ndim == 0 or not _is_allowed_shape(values.shape[1:], spec):
+                return None
+            is_convertible = values.dtype == dtype or (dtype.kind == "f" and values.dtype.kind in "biuf")
+            if not is_convertible:
+                return None
+            rows[spec.name] = values.astype(dtype, order="C")
+        return rows if len(set(map(len, rows.values()))) == 1 else None
 
     def conform_rows(self, function: FunctionLayout, tensors: Tensors) -> Tensors:
         """Like `encode_arguments`, given their tensors."""
@@ -124,13 +136,12 @@ class RowCodec:
 
 
 def _view_as_array(value: Any) -> Array | None:
-    """Return a NumPy array itself, the memory of an ordinary tensor, or else None."""
+    """Return a NumPy array itself, the memory of an ordinary tensor, or else None. The caller only reads it."""
     if type(value) is np.ndarray:
         return value
-    if type(value) is not getattr(sys.modules.get("torch"), "Tensor", None):
-        return None
     try:
-        values: Array = value.numpy(force=True)
+        # The method of the base class reports no alias to `predict.weights`.
+        values: Array = super(type(value), value).numpy(force=True)
     except (TypeError, RuntimeError):  # NumPy has no such dtype or layout
         return None
     return values
@@ -155,15 +166,14 @@ def _import_torch() -> Any:
     return torch
 
 
-def _is_plain_array(layout: Value) -> bool:
-    if layout.structure.kind != "leaf":
-        return False
-    (leaf,) = layout.leaves
-    return leaf.matrix is None and not leaf.columns
+def _has_only_arrays(layout: Value) -> bool:
+    has_one_level = all(child.kind == "leaf" for child in layout.structure.children)
+    has_tables = any(leaf.matrix is not None or leaf.columns for leaf in layout.leaves)
+    return layout.structure.kind in ("leaf", "tuple", "mapping") and has_one_level and not has_tables
 
 
 def _is_numeric_array(layout: Value) -> bool:
-    if not _is_plain_array(layout) or layout.structure.restores == "builtin":
+    if layout.structure.kind != "leaf" or not _has_only_arrays(layout) or layout.structure.restores == "builtin":
         return False
     (leaf,) = layout.leaves
     return leaf.form is Form.ARRAY and np.dtype(leaf.dtype).kind in "biuf"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from functools import partial
 
 import numpy as np
@@ -75,7 +75,7 @@ class CellMembers(GuardedMembers):
         self._is_dropped = False
         self._has_sampled = False
 
-    def choose_place(self, member: str, size: int) -> Place:
+    def choose_place(self, member: str, size: Hashable) -> Place:
         """A record repeats at most one call, because the own method may be far slower than a GPU."""
         if self._guards.is_switched_off(member):
             return self._choose_own_method(member, CallOutcome.SWITCHED_OFF)

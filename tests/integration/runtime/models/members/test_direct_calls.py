@@ -1,6 +1,7 @@
 """Estimators without a member return the library's result, or raise its exception, whatever their input."""
 
 import copy
+import re
 import warnings
 from collections import Counter
 from functools import cache
@@ -29,8 +30,9 @@ from xgboost import XGBClassifier
 from ensemble_runtime.models.backends.trees.composites import list_outermost_estimators
 from ensemble_runtime.models.engines.pipelines.direct import DirectMethod, compile_methods
 from ensemble_runtime.models.engines.trees.compiled import CompiledForest
-from ensemble_runtime.programs.calls import direct_calls
 from ensemble_runtime.programs.calls.direct_calls import DirectCalls, GuardedCall
+from ensemble_runtime.programs.calls.place_selection import PlaceSelection
+from ensemble_runtime.programs.functions.predict.guarded_calls import GuardedMethod
 from ensemble_runtime.programs.functions.predict.routes import FrameCache, FrameSnapshot
 from ensemble_runtime.programs.functions.predict.state import ModelState
 
@@ -38,6 +40,8 @@ NAMES = ["a", "b", "c", "d"]
 VALUES = np.random.default_rng(0).normal(size=(120, 4)).round(1)
 LABELS = np.digitize(VALUES[:, 0] + VALUES[:, 1] * VALUES[:, 2], [-0.5, 0.5])
 ODD_VALUES = (np.nan, np.inf, -np.inf, 1e39, -1e300, 1e-320, 0.0)
+LOG_TIME = re.compile(r"^\[\d\d:\d\d:\d\d\]")
+"""XGBoost begins its errors with the time."""
 TEXTS = ["the cat sat on the mat", "Dogs and cats, cats and dogs", "a naïve café", "mat mat mat", "nothing"]
 
 
@@ -87,8 +91,8 @@ def ignore_library_warnings():
 @pytest.fixture(autouse=True)
 def steps_are_faster(monkeypatch):
     """Make the choice independent of this machine's timings."""
-    record = direct_calls.PlaceSelection.record
-    monkeypatch.setattr(direct_calls.PlaceSelection, "record", lambda self, *_: record(self, 1e-2, 1e-3))
+    record = PlaceSelection.record
+    monkeypatch.setattr(PlaceSelection, "record", lambda self, *_: record(self, 1e-2, 1e-3))
 
 
 @cache
@@ -106,7 +110,7 @@ class Served:
         self.outcomes = Counter()
         calls = DirectCalls()
         calls.count_call = lambda _, outcome: self.outcomes.update([outcome.label])
-        self._guarded = GuardedCall(name, method, ModelState(model), calls)
+        self._guarded = GuardedCall(GuardedMethod(name, name, ModelState(model)), method, calls)
 
     def __call__(self, features):
         return self._guarded(self._call_own, (features,), {})
@@ -119,7 +123,7 @@ class Served:
         expected, actual = (attempt(method, copy.deepcopy(features)) for method in (self.own, self))
         assert type(actual) is type(expected)
         if isinstance(expected, Exception):
-            assert str(actual) == str(expected)
+            assert LOG_TIME.sub("", str(actual)) == LOG_TIME.sub("", str(expected))
         elif isinstance(expected, pd.DataFrame):
             pd.testing.assert_frame_equal(actual, expected, check_exact=True)
         elif sparse.issparse(expected):

@@ -57,11 +57,13 @@ def test_vectorizer_and_sparse_model_are_routed_and_counted_also_if_they_load_la
 
     with serve(tmp_path / "saved" / "ensemble.yaml") as (url, _):
         wait_for_engines(url)
+        # After more calls, a model whose steps were slower would have its plain method back.
+        predict_concurrently(url, RECORDS)
+        assert ["_BoundRoute", "_BoundRoute"] in predict_concurrently(url, [{"text": "handlers"}] * 8)
         before = sum_metric(url, CALLS, member="TfidfVectorizer")
         assert predict_concurrently(url, RECORDS * 5) == allow_rounding(project.predict(RECORDS) * 5)
         assert sum_metric(url, CALLS, member="TfidfVectorizer") == before + 100
         assert sum_metric(url, CALLS, member="MultinomialNB", path="own_method", reason="sample") > 0
-        assert ["_BoundRoute", "_BoundRoute"] in predict_concurrently(url, [{"text": "handlers"}] * 8)
     assert "TfidfVectorizer" in (tmp_path / "saved" / "ensemble.log").read_text().rpartition("ensemblectl predict")[2]
 
 
