@@ -11,8 +11,10 @@ from ensemble_runtime.programs.transforms.worker_interface import CallSample, Pl
 
 _TRIALS = 3
 """The first calls run in both places. The latest so many samples count, and the fastest, as noise only adds time."""
+_LOSING_TRIALS = 2 * _TRIALS
+"""A member loses only after so many. Its first calls allocate memory, and its kernels also run in their library."""
 _SLOW_TRIAL_SECONDS = 0.05
-"""A call that takes this long needs one trial fewer. Only a second one shows state that it leaves behind."""
+"""A call that takes this long gets only two trials. Only a second one shows state that it leaves behind."""
 _SHORT_CALL_SECONDS = 0.002
 """A shorter call is several times as slow when its code is not in the CPU's caches, as in the place that is not chosen.
 Its samples therefore come in runs of `_TRIALS`, the first of which warms the caches."""
@@ -34,6 +36,7 @@ class PlaceSelection:
         self._member_seconds: deque[float] = deque(maxlen=_TRIALS)
         self.faster = Place.OWN_METHOD
         self._calls_until_sample = 0
+        self._samples = 0
         self._samples_in_run = 0
         self.reason = CallOutcome.SLOWER
         """Why the own method is chosen, if it is: the latest sample was slower on the member, or did not fit it."""
@@ -55,11 +58,14 @@ class PlaceSelection:
         is_member_faster = member < _MAX_TIME_RATIO * own
         self.faster = Place.MEMBER if is_member_faster else Place.OWN_METHOD
 
-        trials = _TRIALS - 1 if own >= _SLOW_TRIAL_SECONDS else _TRIALS
+        trials = _TRIALS if is_member_faster or member == math.inf else _LOSING_TRIALS
+        if own >= _SLOW_TRIAL_SECONDS:
+            trials = _TRIALS - 1
         is_short = min(own, member) < _SHORT_CALL_SECONDS and member < math.inf
         run_length = _TRIALS if is_short else 1
+        self._samples += 1
         self._samples_in_run += 1
-        if len(self._own_seconds) < trials or self._samples_in_run < run_length:
+        if self._samples < trials or self._samples_in_run < run_length:
             return
         self._samples_in_run = 0
         # The attempt of a call that does not fit costs little.

@@ -28,6 +28,15 @@ def test_member_computes_only_if_it_is_clearly_faster(member_seconds, place):
     assert set(count_places(PlaceSelection(), 0.01, member_seconds, 50)) == {Place.BOTH, place}
 
 
+def test_member_whose_first_three_calls_are_slow_serves_from_the_fifth():
+    selection = PlaceSelection()
+    for member_seconds in (0.002, 0.002, 0.002, 0.0002):
+        assert selection.choose() is Place.BOTH
+        selection.record(0.001, member_seconds)
+
+    assert selection.choose() is Place.MEMBER
+
+
 def test_one_disturbed_trial_does_not_decide():
     selection = PlaceSelection()
     for member_seconds in (0.001, 0.001, 1.0):
@@ -47,7 +56,7 @@ def test_choice_follows_a_lasting_change():
 def test_short_call_leaves_a_place_that_is_faster_only_than_the_cold_other_one(first, last):
     selection = PlaceSelection()
     seconds = {first: 1e-4, last: 3e-4}
-    count_places(selection, seconds[Place.OWN_METHOD], seconds[Place.MEMBER], 3)
+    count_places(selection, seconds[Place.OWN_METHOD], seconds[Place.MEMBER], 6)
 
     places = []
     for _ in range(2000):
@@ -65,7 +74,7 @@ def test_samples_never_end_and_add_little_to_the_faster_place():
     for _ in range(20):
         own_seconds, member_seconds = (10 ** generator.uniform(-3, -1.7) for _ in range(2))
         selection = PlaceSelection()
-        count_places(selection, own_seconds, member_seconds, 3)
+        count_places(selection, own_seconds, member_seconds, 6)
         places = count_places(selection, own_seconds, member_seconds, 10_000)
         added_seconds = places[Place.BOTH] * max(own_seconds, member_seconds)
         assert 0 < added_seconds < 0.011 * 10_000 * min(own_seconds, member_seconds)
