@@ -109,6 +109,7 @@ BENCHMARKS = {
         "Check for wrong responses and leaks in ten minutes of load with injected faults (ARGS='--seconds 60')",
         ["serving.soak"],
     ),
+    "stacking": Benchmark("Folds of real tabular networks, with and without stacked operators", ["serving.stacking"]),
     "tables": Benchmark("CPU time of reading a CSV file, compared with pandas", ["workloads.tables"]),
     "tabular-projects": Benchmark(
         "Twelve tabular projects after `ensemblectl save`, compared with their own code behind mosec (needs wrk)",
