@@ -11,9 +11,10 @@ from ensemble_runtime.checks.outputs import relative_difference
 from ensemble_runtime.checks.tolerances import FP32
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.config.transforms.base import format_member_output
+from ensemble_runtime.models.backends.tokenizer import round_length
 from ensemble_runtime.programs.functions.layout import FunctionLayout, TokenPadding
 from ensemble_runtime.programs.functions.pickled.member import predict_rows
-from ensemble_runtime.programs.functions.tensors.padding import can_pad, is_mask, pad_tokens, round_length, trim_tokens
+from ensemble_runtime.programs.functions.tensors.padding import can_pad, is_mask, pad_tokens, trim_tokens
 from ensemble_runtime.programs.transforms.base import Tensors
 from ensemblectl.saving.running.plain import PlainEnsemble
 from ensemblectl.saving.tensors.signature import SavedSignature

@@ -21,6 +21,7 @@ logger = logging.getLogger(__name__)
 
 TOKEN_TENSORS = {"input_ids": "ids", "attention_mask": "attention_mask", "token_type_ids": "type_ids"}
 """Maps a model's input name to the corresponding attribute of a `tokenizers.Encoding`."""
+_MIN_PADDED_LENGTH = 16
 _PAD_TOKENS = ("[PAD]", "<pad>", "<|endoftext|>")
 """Candidate padding tokens, for files that specify none."""
 
@@ -150,6 +151,11 @@ def find_truncation_length(text: TensorSpec, truncation: Truncation | None) -> i
     if truncation is None or truncation.max_length is None:
         return text.max_length
     return min(text.max_length, truncation.max_length)
+
+
+def round_length(length: int, limit: int) -> int:
+    """Return the tokens to which a program's call is padded on a GPU: the next power of two, within a limit."""
+    return min(max(_MIN_PADDED_LENGTH, 1 << (length - 1).bit_length()), limit)
 
 
 def bucket_by_length(lengths: Sequence[int], limits: BucketLimits) -> list[Sequence[int]]:

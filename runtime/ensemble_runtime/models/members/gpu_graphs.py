@@ -1,7 +1,7 @@
 """Gives CUDA graphs to the GPU members whose rows cannot be uploaded from the arena's tables.
 
 If a model's shapes are known, its stream engine compiles them now (`BlockingStreamModel`). Otherwise it captures its
-common shapes while it serves (`GraphCachingModel`).
+common shapes while it serves (`GraphCachingModel`). `select_stream_engine` verifies and times either.
 """
 
 from __future__ import annotations
@@ -20,10 +20,15 @@ from ensemble_runtime.models.backends.base import Array, Model, ModuleWrapping
 from ensemble_runtime.models.backends.checks import find_working_length, make_batch, summarize_error
 from ensemble_runtime.models.backends.tokenizer import GPU_BUCKETS
 from ensemble_runtime.models.backends.wrappers import PostprocessedModel
-from ensemble_runtime.models.engines.autotune import MakeRows, ModelBenchmark, Policy, autotune, sole_result
+from ensemble_runtime.models.engines.autotune import MakeRows, ModelBenchmark, sole_result
 from ensemble_runtime.models.engines.base import Candidate
 from ensemble_runtime.models.engines.cuda.executor import ThreadBoundModel, create_compute_thread, release_device_memory
-from ensemble_runtime.models.engines.cuda.selection import TOLERANCE, reopen_model, stream_candidates
+from ensemble_runtime.models.engines.cuda.selection import (
+    TOLERANCE,
+    reopen_model,
+    select_stream_engine,
+    stream_candidates,
+)
 from ensemble_runtime.models.engines.cuda.streams import (
     BlockingStreamModel,
     CompilerFactory,
@@ -225,18 +230,15 @@ def _select_engine(
         return None if model is None else ThreadBoundModel(model, thread)
 
     candidates = [engine.with_build(partial(build_in_thread, engine)) for engine in engines]
-    subject, fallback = f"member '{member.name}'", ThreadBoundModel(reference, thread)
+    fallback: Model = ThreadBoundModel(reference, thread)
     timed = min(batch_size, GPU_BUCKETS.tokens // _PROBE_LENGTH)
     # Every shape runs twice, so that a graph that does nothing returns other rows than it should.
     twice = [shape for shape in reversed(shapes) for _ in range(2)]
     benchmark = ModelBenchmark(fallback, inputs, twice, (timed,), TOLERANCE[member.precision], make_rows=make_rows)
     release_device_memory()
     benchmark.record_cases()  # first, because building an engine may replace the reference's session
-    choices = autotune(
-        subject, fallback, candidates, benchmark, policy=Policy.FIRST, cache=cache, key="stream", reuse=False
+    choices = select_stream_engine(
+        member, fallback, candidates, benchmark, cache, lambda: thread.submit(reopen_model, reference).result()
     )
-    if sole_result(choices) is fallback:
-        thread.submit(reopen_model, reference).result()
-    release_device_memory()
     benchmark.run_reference()  # the fallback needs its memory beside the engine's
-    return benchmark.guard(subject, choices.values(), sole_result(choices), fallback, cache)
+    return benchmark.guard(f"member '{member.name}'", choices.values(), sole_result(choices), fallback, cache)

@@ -8,9 +8,8 @@ from typing import Any
 
 import torch
 
+from ensemble_runtime.models.backends.tokenizer import round_length
 from ensemble_runtime.models.modules.trees import Tree
-
-_MIN_LENGTH = 16
 
 
 def _is_tokens(tensor: Any) -> bool:
@@ -49,7 +48,7 @@ class Padding:
         """Return the next power of two, as far as the module is known to accept it."""
         if not self.is_allowed or not 0 < length < self.longest:
             return length
-        return min(self.longest, max(_MIN_LENGTH, 1 << (length - 1).bit_length()))
+        return round_length(length, self.longest)
 
     def find_axes(self, unpadded: Tree, padded: Tree) -> None:
         """Set `token_axes` from the outputs of one call. A size alone could also be that of a hidden layer."""

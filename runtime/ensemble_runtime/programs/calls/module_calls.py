@@ -141,7 +141,7 @@ class ModuleCalls:
                 return _SharedCall(arguments, set()), True
 
             # The program may write to its tensors before it calls the next fold.
-            copies = arguments.with_tensors(tensor.clone() for tensor in arguments.tensors)
+            copies = arguments.with_tensors([tensor.clone() for tensor in arguments.tensors])
             while sum(shared.size for shared in self._shared) > _MAX_SHARED_BYTES:
                 self._shared.popleft()
             self._shared.append(_SharedCall(copies, set(siblings)))

@@ -16,8 +16,9 @@ from ensemble_runtime.checks.outputs import relative_difference
 from ensemble_runtime.checks.tolerances import get_rounding_tolerance
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.transforms.base import is_member_output
+from ensemble_runtime.models.backends.tokenizer import round_length
 from ensemble_runtime.programs.functions.layout import TokenPadding
-from ensemble_runtime.programs.functions.tensors.padding import can_pad, pad_tokens, round_length, trim_tokens
+from ensemble_runtime.programs.functions.tensors.padding import can_pad, pad_tokens, trim_tokens
 from ensemble_runtime.programs.transforms.base import Tensors
 
 logger = logging.getLogger(__name__)

@@ -1,5 +1,7 @@
 """A program calls its folds in turn, and the first call starts all of them."""
 
+import sys
+
 import pytest
 import torch
 from torch import nn
@@ -66,6 +68,37 @@ def test_loop_over_folds_and_flips_sends_each_view_once(folds, backend):
     rows = torch.randn(1, 3)
     run_both(lambda folds: [fold(view) for fold in folds for view in (rows, rows.flip(1))], folds)
     assert backend.sent == ["ab", "ab"]
+
+
+def find_layer(frame):
+    package, layer, *_ = *frame.f_globals["__name__"].split("."), None
+    return layer if package == "ensemble_runtime" else None
+
+
+@torch.no_grad()
+def test_traced_call_goes_down_through_the_layers_and_back_once(folds, backend):
+    """For all folds together: no lower layer calls a higher one, and the executor is entered once."""
+    paths = set()
+
+    def trace(frame, event, _):
+        if frame.f_code.co_name == "__get__":  # every instance of a routed class passes its descriptor
+            return
+        layers = []
+        while event == "call" and frame is not None:
+            if find_layer(frame) not in (None, *layers[-1:]):
+                layers.append(find_layer(frame))
+            frame = frame.f_back
+        paths.add(tuple(reversed(layers)))
+
+    rows = torch.randn(1, 3)
+    sys.setprofile(trace)
+    try:
+        [fold(rows) for fold in folds.values()]
+    finally:
+        sys.setprofile(None)
+
+    assert paths == {(), ("programs",), ("programs", "models")}
+    assert backend.sent == ["ab"]
 
 
 @torch.no_grad()

@@ -1,4 +1,7 @@
-"""Runs a fusion group on a GPU: as one fused model if that is no slower, and otherwise on a stream for each member."""
+"""Runs a fusion group on a GPU: as one fused model if that is no slower, and otherwise on a stream for each member.
+
+It decides only between those two. Each model on either side gets its graphs from `selection`.
+"""
 
 from __future__ import annotations
 

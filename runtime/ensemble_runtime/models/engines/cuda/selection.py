@@ -1,4 +1,11 @@
-"""Selects the executor for a member's batches on a GPU when the member is loaded.
+"""Selects the stream engine of a model file on a GPU, such as its CUDA graphs, when the member is loaded.
+
+A graph replays fixed addresses, so it may fail to capture, or return stale values without any error. Building one may
+also replace the session of the model that it must be compared with. `select_stream_engine` is therefore the only way
+in which a member gets one. Its two callers differ only in how they feed the model:
+
+- `select_executor` here uploads rows straight from the arena's tables, and keeps several batches in flight.
+- `members.gpu_graphs` passes arrays to a blocking model, if they come from a tokenizer or vary in shape.
 
 CUDA graphs are captured during the selection, so no other thread of the process may use the device meanwhile.
 """
@@ -6,11 +13,12 @@ CUDA graphs are captured during the selection, so no other thread of the process
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from statistics import median
+from typing import TypeVar
 
 import numpy as np
 
@@ -26,6 +34,7 @@ from ensemble_runtime.models.devices.cuda import CudaError
 from ensemble_runtime.models.engines.autotune import (
     UNVERIFIED,
     Benchmark,
+    Choice,
     Policy,
     autotune,
     find_distinct_rows,
@@ -55,6 +64,8 @@ from ensemble_runtime.models.engines.tuning_cache import TuningCache
 TOLERANCE = {precision: get_tolerance(precision, DeviceKind.GPU).relative for precision in Precision}
 """A padded batch may use another algorithm, or TF32."""
 _SAMPLES = 5
+
+_Result = TypeVar("_Result")
 
 
 def select_executor(
@@ -92,18 +103,36 @@ def select_executor(
             return workload.compile(*factories).rebind(adapter, device_inputs)
 
         candidates = [stages[0].with_build(partial(build, stages)) for stages in engines]
-        subject, benchmark = f"member '{member.name}'", _StreamBenchmark(workload)
-        executor: BatchExecutor = sole_result(
-            autotune(
-                subject, reference, candidates, benchmark, policy=Policy.FIRST, cache=cache, key="stream", reuse=False
-            )
-        )
-        if executor is reference:
-            reopen_model(adapter.model)
+        reopen = partial(reopen_model, adapter.model)
+        benchmark = _StreamBenchmark(workload)
+        executor = sole_result(select_stream_engine(member, reference, candidates, benchmark, cache, reopen))
         executor.scales = workload.scales
-        release_device_memory()
         workload.run_model()  # the fallback needs its memory beside the engine's
         return executor
+
+
+def select_stream_engine(
+    member: Member,
+    reference: _Result,
+    candidates: Sequence[Candidate[_Result]],
+    benchmark: Benchmark[_Result],
+    cache: TuningCache | None,
+    reopen: Callable[[], object],
+) -> dict[int, Choice[_Result]]:
+    """Return the first candidate that matches the reference and is faster, or else the reference.
+
+    Args:
+        benchmark: It has already recorded the reference's outputs.
+        reopen: Calls `reopen_model` in the thread that will run the reference.
+    """
+    subject = f"member '{member.name}'"
+    choices = autotune(
+        subject, reference, candidates, benchmark, policy=Policy.FIRST, cache=cache, key="stream", reuse=False
+    )
+    if sole_result(choices) is reference:
+        reopen()
+    release_device_memory()
+    return choices
 
 
 def _find_pipelines(

@@ -7,13 +7,6 @@ import numpy as np
 from ensemble_runtime.programs.functions.layout import TokenPadding
 from ensemble_runtime.programs.transforms.base import Array, Tensors
 
-_MIN_LENGTH = 16
-
-
-def round_length(length: int, limit: int) -> int:
-    """Return the next power of two, as far as the members accept it."""
-    return min(max(_MIN_LENGTH, 1 << (length - 1).bit_length()), limit)
-
 
 def is_mask(values: Array, fill: int) -> bool:
     """Return whether a matrix has only zeros and ones, and a token in each row, to which attention is then confined."""
