@@ -2109,8 +2109,8 @@ spec:
                     type: number
                   batchDelayMs:
                     default: 0
-                    description: Maximum time that an idle worker waits to fill a batch. With 0, requests are batched only
-                      while workers are busy.
+                    description: Maximum time that an idle cell waits to fill a batch. With 0, requests are batched only while
+                      cells are busy.
                     maximum: 10000
                     minimum: 0
                     type: number

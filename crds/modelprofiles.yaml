@@ -208,7 +208,7 @@ spec:
                       minimum: 0
                       type: number
                     memoryMib:
-                      description: 'Peak memory of a worker: the model plus the batch''s working memory.'
+                      description: 'Peak memory of a cell: the model plus the batch''s working memory.'
                       maximum: 16777216
                       minimum: 0
                       type: number
@@ -221,7 +221,7 @@ spec:
                       type: number
                     contextMib:
                       default: 0
-                      description: 'Part of `memoryMib` that workers in one process share: the CUDA context.'
+                      description: 'Part of `memoryMib` that cells in one process share: the CUDA context.'
                       maximum: 16777216
                       minimum: 0
                       type: number

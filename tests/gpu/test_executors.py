@@ -19,7 +19,7 @@ from ensemble_runtime.models.devices.cuda import CudaContext
 from ensemble_runtime.models.engines.cuda.executor import BatchExecutor
 from ensemble_runtime.models.engines.cuda.memory import DeviceInputs
 from ensemble_runtime.models.engines.cuda.selection import select_executor
-from ensemble_runtime.server.workers.instances import GpuInstance
+from ensemble_runtime.server.cells.instances import GpuInstance
 from support.gpu.member_checks import (
     FORMATS,
     LARGE,

@@ -34,7 +34,7 @@ class ProfilePoint(Schema):
     download_seconds: _Seconds = Field(
         0, description="Device-to-host copy time, which overlaps with compute and is not part of `seconds`."
     )
-    memory_mib: _Mebibytes = Field(description="Peak memory of a worker: the model plus the batch's working memory.")
+    memory_mib: _Mebibytes = Field(description="Peak memory of a cell: the model plus the batch's working memory.")
     second_memory_mib: _Mebibytes = Field(
         0,
         description=(
@@ -42,7 +42,7 @@ class ProfilePoint(Schema):
         ),
     )
     context_mib: _Mebibytes = Field(
-        0, description="Part of `memoryMib` that workers in one process share: the CUDA context."
+        0, description="Part of `memoryMib` that cells in one process share: the CUDA context."
     )
     further_seconds: _Seconds = Field(
         0, description="Additional time for each further member of a fused group. 0 means unknown."

@@ -81,7 +81,7 @@ async def run(settings: Settings) -> None:
         policy=TenantPolicy.from_settings(settings),
         gpu_images=tuple(settings.gpu_images),
     )
-    worker = PlanningProcess(scheduler)
+    planning_process = PlanningProcess(scheduler)
     async with (
         connect(partial(_record_request, metrics, heartbeat)) as kube,
         serve_health_and_metrics(
@@ -94,7 +94,7 @@ async def run(settings: Settings) -> None:
         logger.info("starts", extra={"livenessPort": ports[0], "metricsPort": ports[1]})
         namespaces = await retry_until_available(partial(_find_namespaces, kube, settings))
         # Importing the planner is the longest step of a failover, so a standby does that while it waits for the Lease.
-        worker.start()
+        planning_process.start()
         pod_name = os.environ.get("HOSTNAME") or socket.gethostname()
         webhook = EvictionWebhook(kube, settings, metrics, pod_name)
         await webhook.leave_service()
@@ -102,7 +102,9 @@ async def run(settings: Settings) -> None:
         metrics.leader.set(1)
         sources = await retry_until_available(partial(discover_resources, kube, settings, namespaces))
         scopes = {resource: _find_scope(resource, settings, namespaces) for resource in sources}
-        reconciler = Reconciler(settings, kube, cache, worker, metrics, sources, heartbeat.beat, elections, scopes)
+        reconciler = Reconciler(
+            settings, kube, cache, planning_process, metrics, sources, heartbeat.beat, elections, scopes
+        )
         on_event = partial(_handle_event, cache, reconciler, metrics)
         await retry_until_available(partial(_require_list_permissions, kube, scopes))
         deliver_whole_lists(sources, reconciler.observe_list)
@@ -130,7 +132,7 @@ async def run(settings: Settings) -> None:
                 *renewals,
             )
         finally:
-            worker.close()
+            planning_process.close()
             await asyncio.gather(*(election.release() for election in elections))
 
 

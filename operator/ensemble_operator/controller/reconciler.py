@@ -46,7 +46,7 @@ class Reconciler:
         settings: Settings,
         kube: KubeClient,
         cache: ObjectCache,
-        worker: PlanningProcess,
+        planning_process: PlanningProcess,
         metrics: Metrics,
         sources: Mapping[Resource, str],
         beat: Callable[[], None] = lambda: None,
@@ -57,7 +57,7 @@ class Reconciler:
 
         Args:
             cache: The observed objects, filled by the watches.
-            worker: Runs the scheduler.
+            planning_process: Runs the scheduler.
             sources: The resources to list, each with its label selector.
             beat: Heartbeat callback.
             elections: The leader election of each scope.
@@ -78,7 +78,7 @@ class Reconciler:
         self._scope = Scope(sources, scopes or dict.fromkeys(sources, (settings.namespace,)), elections)
         evictions = EvictionRequests(settings.max_eviction_hold_seconds)
         self._memory = Memory(NodeFaults(settings.node_patience_seconds), evictions)
-        self._cycles = CycleRunner(self._context, self._scope, self._memory, worker)
+        self._cycles = CycleRunner(self._context, self._scope, self._memory, planning_process)
         metrics.export_usage(lambda: self._memory.compute_fleet_usage(time.monotonic()))
         self._beat = beat
         self._dirty = asyncio.Event()

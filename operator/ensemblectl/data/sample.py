@@ -96,7 +96,7 @@ def _append_stacked_inputs(rows: list[list[NDArray[Any]]], stacked_inputs: Seque
 
 
 def _encode_row(spec: TensorSpec, row: Any, index: int) -> NDArray[Any]:
-    """Return a row as a worker receives it.
+    """Return a row as a cell receives it.
 
     Raises:
         DataError: The server would reject the row for its size.

@@ -47,7 +47,7 @@ from ensemble_runtime.programs.transforms.worker_interface import (
 )
 from ensemble_runtime.programs.verification.transforms import check_transforms, is_checked_on_requests
 from ensemble_runtime.server.shm.transform_link import PENDING_WORK_SECONDS
-from ensemble_runtime.server.workers.transform.check_process import CheckProcess
+from ensemble_runtime.server.workers.check_process import CheckProcess
 from ensemble_runtime.util.logs import release_root_logger
 from ensemble_runtime.util.processes.fork_safety import ForkWatch
 

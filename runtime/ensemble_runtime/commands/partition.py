@@ -93,7 +93,7 @@ def report_partitions(
     if request.devices[1].kind is not DeviceKind.CPU:
         raise ManifestError(f"{request.devices[1].name}: the second device must be a CPU set")
     costs = CostModel(request.devices, request.simulated)
-    if gpu is not None:  # this process now has a CUDA context, as a worker will
+    if gpu is not None:  # this process now has a CUDA context, as a cell will
         costs.budget = min(costs.budget, read_free_bytes(gpu))
     for rows in request.batch_sizes:
         graph = parse_graph(model, _input_shapes(model, request, rows))

@@ -302,7 +302,7 @@ class BoxFormat(Choice):
 
 
 class Hosting(Choice):
-    """The grouping of cells into worker processes.
+    """The grouping of cells into prediction processes.
 
     On a device that overlaps copies with compute, cells gain from sharing a process, so `PerCell` puts them in one.
     Only `Isolated` never does.

@@ -48,7 +48,7 @@ class FormatInfo:
     image: Literal["onnx", "full"] = "onnx"
     """The smallest runtime image that serves the format on CPU."""
     preload: tuple[str, ...] = ()
-    """Modules that the fork server imports, so that workers share them."""
+    """Modules that the fork server imports, so that processes share them."""
     is_tokenizer: bool = False
     """The file is a tokenizer: it is valid as `prepare`, but not as `model`."""
     can_preprocess: bool = False

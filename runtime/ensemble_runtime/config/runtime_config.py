@@ -100,7 +100,7 @@ class Device(Schema):
 
 
 class Cell(Schema):
-    """One worker: a member on a device, with its batch size.
+    """A member on a device, with its batch size.
 
     If `device` names a remote, the cell stands for the member on that shard, and the batch size is the maximum number
     of rows sent at once.
@@ -251,7 +251,12 @@ class RuntimeConfig(Schema):
     @property
     def has_gpu_workers(self) -> bool:
         """Whether the transform workers run on the GPUs. They are dealt out to `devices` in turn."""
-        return bool(self.in_place) and self.devices[0].kind is DeviceKind.GPU
+        return self.is_in_process and self.devices[0].kind is DeviceKind.GPU
+
+    @property
+    def is_in_process(self) -> bool:
+        """Whether the workers compute the members themselves. The field has the name that it was released with."""
+        return bool(self.in_place)
 
     def list_module_cells(self) -> list[int]:
         """Return the indices of the cells that run a module of the saved program, and not their member's file."""

@@ -115,8 +115,8 @@ class Serving(Schema):
         ge=0,
         le=10_000,
         description=(
-            "Maximum time that an idle worker waits to fill a batch. With 0, requests are batched only while "
-            "workers are busy."
+            "Maximum time that an idle cell waits to fill a batch. With 0, requests are batched only while "
+            "cells are busy."
         ),
     )
     queue_requests: int = Field(

@@ -1,7 +1,8 @@
 """The processes of a replica, and the shared memory between them.
 
-    client --> `gateway` --> `dispatch` --> `shm` --> `workers` --> `combiner` --> response
+    client --> `gateway` --> `dispatch` --> `shm` --> `cells` --> `combiner` --> response
 
+Transforms and saved programs run in `workers`, between `dispatch` and the cells.
 `supervise` starts the processes and restarts them. The server carries a request to a program or to the members,
 and carries the result back. What the result is, the layers below decide.
 

@@ -1,10 +1,10 @@
 """The combiner: consumes the members' reports, accumulates their rows, and completes requests.
 
 Its state can be rebuilt from the arena: `status` records which rows have arrived from which member, and the members'
-rows stay in place until the request ends. After a crash, a new combiner accumulates them again.
+rows stay where they are until the request ends. After a crash, a new combiner accumulates them again.
 
 A report takes one of two paths: `_process_arrived` for batches without errors, and `_process_irregular` for one report
-at a time. While the combiner process sleeps, a worker may run the first path itself (`InlineCombiner`).
+at a time. While the combiner process sleeps, a cell may run the first path itself (`InlineCombiner`).
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ Report = list[int]
 """The slot, first row, row count and code of one entry in a report ring."""
 
 HOLDER, OPEN = range(2)
-"""Indices in `Arena.combining`: the holder of the lock, and whether workers may take it while the combiner sleeps."""
+"""Indices in `Arena.combining`: the holder of the lock, and whether cells may take it while the combiner sleeps."""
 _NOBODY, _COMBINER = 0, 1
 """Values of `HOLDER`. Higher values are cells."""
 
@@ -288,7 +288,7 @@ def _to_rows(entries: Sequence[Report]) -> Rows:
 
 
 class CombinerLock:
-    """Held by the combiner process while it is awake, and by a worker while it combines inline.
+    """Held by the combiner process while it is awake, and by a cell while it combines inline.
 
     It is a POSIX record lock on the arena's file. If the holder dies, the kernel releases it and `HOLDER` stays set.
     """
@@ -333,7 +333,7 @@ class CombinerLock:
 
 
 class InlineCombiner:
-    """Runs the combiner in a worker for single-row requests, for which a wake-up would cost more than the work.
+    """Runs the combiner in a cell for single-row requests, for which a wake-up would cost more than the work.
 
     It takes one request at a time, or whole batches if the cell computes all members as a fused group.
     """
@@ -626,7 +626,7 @@ class CompletionTracker:
         self.started = bytearray(arena.geometry.rows)
         """1 for each row to which a member has been added. It is not maintained for single-row requests."""
         self.closed: set[int] = set()
-        """The slots of requests that have ended while workers still process some of their rows."""
+        """The slots of requests that have ended while cells still process some of their rows."""
         self.irregular: set[int] = set()
         """The slots of requests with a failure or an expired deadline, which are decided one by one."""
         self._expired: set[int] = set()

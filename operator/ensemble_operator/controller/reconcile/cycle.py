@@ -60,14 +60,14 @@ logger = logging.getLogger(__name__)
 class CycleRunner:
     """Runs reconcile cycles, and knows when the next one is due."""
 
-    def __init__(self, context: Context, scope: Scope, memory: Memory, worker: PlanningProcess) -> None:
-        """Create the steps. `worker` runs the scheduler."""
+    def __init__(self, context: Context, scope: Scope, memory: Memory, planning_process: PlanningProcess) -> None:
+        """Create the steps. `planning_process` runs the scheduler."""
         kube = context.kube
         cache = context.cache
         self._context = context
         self._scope = scope
         self._memory = memory
-        self._worker = worker
+        self._planning_process = planning_process
         self._started = -math.inf
         """When the last cycle began, on the monotonic clock."""
         self._is_first = True
@@ -104,7 +104,7 @@ class CycleRunner:
 
         # 2. Decide.
         with context.metrics.planning.time():
-            result = await self._worker.decide(state, context.settings.plan_seconds)
+            result = await self._planning_process.decide(state, context.settings.plan_seconds)
         beat()
         self._memory.spot_nodes = result.overview.spot_nodes
         decisions = self._claims.with_errors(self._profiling.with_errors(result.ensembles))

@@ -520,8 +520,8 @@ def allocate_rolling(
 ) -> tuple[Allocation, dict[ObjectKey, Grant]]:
     """Allocate devices, with surge for rollouts.
 
-    Outdated replicas are first planned on other devices, then in place. If neither fits, the ensemble is frozen, and
-    keeps its devices.
+    Outdated replicas are first planned on other devices, then on their own. If neither fits, the ensemble is frozen,
+    and keeps its devices.
 
     Args:
         taken: The devices of all the operator's pods.

@@ -14,7 +14,7 @@ from ensemble_operator.planner.model.throughput import compute_switching_seconds
 
 @dataclass(frozen=True)
 class Cell:
-    """A worker, which batches up to `limit` rows from its member's queue and shares its device with other cells."""
+    """It batches up to `limit` rows from its member's queue and shares its device with other cells."""
 
     device: int
     member: int

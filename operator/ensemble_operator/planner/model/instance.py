@@ -22,7 +22,7 @@ from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import ManifestError, OutOfMemoryError
 
 Matrix = npt.NDArray[np.int16]
-"""Devices x members in canonical order: 0 = no worker, k = the member's option k - 1 on that device type."""
+"""Devices x members in canonical order: 0 = no cell, k = the member's option k - 1 on that device type."""
 Floats = npt.NDArray[np.float64]
 Ints = npt.NDArray[np.int64]
 Bools = npt.NDArray[np.bool_]

@@ -28,7 +28,7 @@ class Plan:
 
     problem: Problem
     matrix: tuple[tuple[int, ...], ...]
-    """Devices x members: the cell's batch size; 0 = no worker."""
+    """Devices x members: the cell's batch size; 0 = no cell."""
     shares: tuple[tuple[float, ...], ...]
     """Devices x members: the fraction of time that the cell is busy at the full rate."""
     work: tuple[tuple[float, ...], ...]
@@ -141,7 +141,7 @@ class Plan:
 
     @property
     def cells(self) -> tuple[tuple[Device, str, int], ...]:
-        """(device, member, batch size) of every worker, in the order of the matrix."""
+        """(device, member, batch size) of every cell, in the order of the matrix."""
         return tuple(
             (device, member.name, batch)
             for device, row in zip(self.problem.devices, self.matrix, strict=True)

@@ -17,7 +17,7 @@ _MIN_BUSY_TIME = 1e-6
 def prune_cells(instance: Instance, scored: ScoredMatrix) -> ScoredMatrix:
     """Remove idle cells, then cells that contribute almost nothing to the rate.
 
-    An idle cell is harmful: workers pull their own work, so it would take device time from the other cells.
+    An idle cell is harmful: cells pull their own work, so it would take device time from the other cells.
     """
     state = scored.steady
     is_idle = state.busy < _MIN_BUSY_TIME

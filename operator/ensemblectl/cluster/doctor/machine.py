@@ -83,7 +83,7 @@ def _check_manifest(spec: EnsembleSpec) -> Iterator[Finding]:
 
 
 def _estimate_shared_bytes(spec: EnsembleSpec) -> int:
-    """Return the arena's size with one cell per member. Further workers and gateways need more."""
+    """Return the arena's size with one cell per member. Further cells and gateways need more."""
     cpu = config.Device(name="cpu0", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=1)
     runtime = config.RuntimeConfig.model_construct(
         name="doctor",

@@ -1,6 +1,9 @@
 """Writes a new manifest as YAML that people can review, and that kubectl reads as PyYAML does. Pure.
 
 `init`, its importers and `save` each build a spec of plain values. Short values share a line, and long ones wrap.
+
+This is the only writer of whole manifests, also for the settings and the comments that `save` carries over.
+`util.manifests.editor` instead changes single fields in a text whose layout is the user's.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Exports a torch module to ONNX, with the tracer or with torch.export.
 
 Both record only the branches that the example takes, so the caller must run the file on other inputs; see `onnx_file`.
+
+The runtime's `engines.torch_onnx` exports only graphs from TorchScript and torch.export, which have no Python code to
+freeze.
 """
 
 from __future__ import annotations

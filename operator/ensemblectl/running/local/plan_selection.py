@@ -121,7 +121,7 @@ def _measure_rate(prepared: PlanningInput, plan: Plan, inputs: Arrays | None) ->
 
 
 def _choose_saturating_load(server: ServedModel, plan: Plan) -> LoadOptions:
-    """Return a load that keeps all workers busy: twice the largest total batch size of any member in flight."""
+    """Return a load that keeps all cells busy: twice the largest total batch size of any member in flight."""
     batches = [batch for row in plan.matrix for batch in row]
     rows = min(max(batches), server.max_rows, _MAX_TRIAL_ROWS)
     at_once = max(map(sum, zip(*plan.matrix, strict=True)))

@@ -49,7 +49,7 @@ def _forward_pipe(descriptor: int, select: FilterLog) -> None:
 
 
 def filter_log(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
-    """Yield each line with its level. Every worker of a member logs the same warnings, so repetitions are dropped."""
+    """Yield each line with its level. Every cell of a member logs the same warnings, so repetitions are dropped."""
     seen: set[str] = set()
     for line in lines:
         warning = _parse_warning(line)

@@ -126,7 +126,7 @@ class RuntimeProcess:
         self.stop()
 
     def wait_until_ready(self, *, quiet: bool = False, on_loading: Callable[[], None] = lambda: None) -> None:
-        """Wait until every member has a worker, showing the number of ready cells unless `quiet`.
+        """Wait until every member has a cell, showing the number of ready cells unless `quiet`.
 
         `on_loading` is called at each poll once a cell has begun to load its model.
 
@@ -270,7 +270,7 @@ def describe_gateway_limit(prepared: PlanningInput, plan: Plan) -> str | None:
 
 
 def _spare_cores(plan: Plan) -> int:
-    """Count the local cores that neither the plan's workers nor the combiner use."""
+    """Count the local cores that neither the plan's cells nor the combiner use."""
     cores = count_local_cores()
     return cores - sum(core_count(d.type) if d.kind is DeviceKind.CPU else 1 for d in plan.devices) - 1
 

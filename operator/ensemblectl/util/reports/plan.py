@@ -206,7 +206,7 @@ def _reason_table(explanation: Explanation) -> str:
         for c in sorted(explanation.cells, key=lambda cell: natural(cell.device))[:_MAX_TABLE_ROWS]
     ]
     heads = ["device", "member", "batch size", "rows/s", "reason"]
-    return table(heads, lines) + _truncation_note(len(explanation.cells), "workers")
+    return table(heads, lines) + _truncation_note(len(explanation.cells), "cells")
 
 
 def _truncation_note(count: int, what: str) -> str:

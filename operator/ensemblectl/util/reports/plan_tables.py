@@ -72,7 +72,7 @@ def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, st
 
 
 def _render_allocation(plan: Plan) -> RenderableType:
-    """Render the matrix as a heat map on a colour terminal, else as a table, or per worker if too wide."""
+    """Render the matrix as a heat map on a colour terminal, else as a table, or per cell if too wide."""
     heat = Text.from_markup(render_plan_terminal(plan))
     if has_colour() and fits_stdout(heat):
         title = f"Batch sizes, colored by share of device time; device {plan.bottleneck} is the bottleneck\n\n"
@@ -91,13 +91,13 @@ def _matrix_table(plan: Plan) -> RenderableType:
 
 
 def _cells_table(plan: Plan) -> RenderableType:
-    """Render one row per worker."""
+    """Render one row per cell."""
     rows = []
     for device, batches, shares in zip(plan.problem.devices, plan.matrix, plan.shares, strict=True):
         for member, batch, share in zip(plan.problem.members, batches, shares, strict=True):
             if batch:
                 rows.append([_mark_bottleneck(device.name, plan), member.name, str(batch), f"{share:.0%}"])
-    return titled_table("Workers; * bottleneck", ["device", "member", "batch size", "share of time"], rows, left=2)
+    return titled_table("Cells; * bottleneck", ["device", "member", "batch size", "share of time"], rows, left=2)
 
 
 def _mark_bottleneck(device: str, plan: Plan) -> str:
@@ -151,7 +151,7 @@ def _cascade_saving(plan: Plan) -> Saving | None:
     return estimate_cascade_saving(plan, stop=lambda: time.monotonic() > deadline)
 
 
-def _reason_tables(explanation: Explanation, workers: int) -> Iterator[RenderableType]:
+def _reason_tables(explanation: Explanation, cell_count: int) -> Iterator[RenderableType]:
 
     ordered = sorted(explanation.devices, key=lambda device: natural(device.name))
     devices = [[d.name, d.type, f"{d.time:.0%}", f"{d.memory_mib:,} of {d.of_mib:,}"] for d in ordered[:_MAX_LINES]]
@@ -160,7 +160,7 @@ def _reason_tables(explanation: Explanation, workers: int) -> Iterator[Renderabl
     by_device = sorted(explanation.cells, key=lambda cell: natural(cell.device))
     cells = [[c.device, c.member, c.reason, str(c.batch_size), format_number(c.rate)] for c in by_device]
     yield titled_table("Placement reasons", ["device", "member", "reason", "batch size", "rows/s"], cells, left=3)
-    yield from _omitted_lines(workers, "workers")
+    yield from _omitted_lines(cell_count, "cells")
 
 
 def _omitted_lines(count: int, noun: str) -> Iterator[str]:

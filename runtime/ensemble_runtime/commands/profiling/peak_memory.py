@@ -1,6 +1,6 @@
-"""Measures a partitioned worker's peak memory, including loading, by observing a subprocess that loads it.
+"""Measures a partitioned cell's peak memory, including loading, by observing a subprocess that loads it.
 
-The partition code is imported late: a worker has imported only its format's libraries when it starts loading, and the
+The partition code is imported late: a cell has imported only its format's libraries when it starts loading, and the
 subprocess must start from the same footprint.
 """
 

@@ -378,10 +378,10 @@ def _can_load_and_run(member: Member, request: CheckRequest, cache: Path) -> boo
     try:
         model = fetch_member(member, cache)
         subject = ProfiledMember(member, model.without_lease(), request.inputs, request.outputs, request.batch_size)
-        with profiling_processes(subject, request.device, ()) as (worker, _):
-            worker.loaded()
-            worker.start(request.batch_size)
-            worker.wait_started()
+        with profiling_processes(subject, request.device, ()) as (process, _):
+            process.loaded()
+            process.start(request.batch_size)
+            process.wait_started()
     except (ModelUnavailableError, OutOfMemoryError):
         return False
     return True

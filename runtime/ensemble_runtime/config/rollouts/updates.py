@@ -236,7 +236,7 @@ def check_in_place(running: RuntimeConfig, desired: RuntimeConfig, *, is_startin
     if reasons:
         return InPlaceChange(reasons[0])
     has_new_files = replaced or has_new_transform_files(running, desired)
-    if desired.in_place and (has_new_files or desired.verification != running.verification):
+    if desired.is_in_process and (has_new_files or desired.verification != running.verification):
         return _replace_workers(desired)
     loads = expand_fused_groups(desired, (member.name for member in replaced))
     return InPlaceChange(loads=loads, loads_transforms=has_new_transform_files(running, desired))

@@ -1,6 +1,6 @@
 """The content-addressed model cache: fetching, digest verification and LRU eviction.
 
-Every file is hashed at every start, before it is parsed. A local file is used in place. Any other is written to
+Every file is hashed at every start, before it is parsed. A local file is read where it is. Any other is written to
 ``<cache>/sha256/<2 digits>/<62 digits>`` by an atomic rename, so an entry is always complete. The digest of a model
 covers all its files: the model first, then its external data by name, or its `modules` in their order.
 

@@ -1,4 +1,4 @@
-"""Binds worker processes and threads to their device, before any library selects another one."""
+"""Binds processes and threads to their device, before any library selects another one."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def thread_count(device: Device) -> int:
 
 
 def bind(device: Device) -> str:
-    """Bind this process to a device, and size its thread pools. A worker process calls this first.
+    """Bind this process to a device, and size its thread pools. A prediction process calls this first.
 
     Returns:
         A description of the device, e.g. ``GPU-0e3f... 00000000:65:00.0`` or ``cores 0,1``; ``any 2 cores`` if the
@@ -75,9 +75,9 @@ class SchedBatchPolicy:
 def release_cores(first: Device, second: Device) -> set[int]:
     """Keep this thread, and threads that it starts, off the cores of a partition's second device.
 
-    A GPU worker is not pinned, and busy-waits for the second process. It must therefore avoid that process's cores and,
-    if possible, their SMT siblings. The affinity is unchanged if no other core is available, or if the first device is
-    not a GPU.
+    The process of a GPU is not pinned, and busy-waits for the second process. It must therefore avoid that process's
+    cores and, if possible, their SMT siblings. The affinity is unchanged if no other core is available, or if the first
+    device is not a GPU.
 
     Returns:
         The cores that were removed from this thread's affinity.

@@ -31,7 +31,7 @@ _BLOCK_ELEMENTS = 2**15
 class FusedSums:
     """The weighted sums of a fused group and their destination tables, one for each output of the ensemble.
 
-    They are computed in the group's worker, so that only the sum leaves the cell when the rule is a sum.
+    They are computed in the group's cell, so that only the sum leaves the cell when the rule is a sum.
     """
 
     terms: Sequence[SumTerms]
@@ -108,7 +108,7 @@ class BatchAdapter:
         return [*self.outputs, *(self.sums.tables if self.sums else ())]
 
     def compute(self, rows: Rows, *, individually: bool = True) -> NDArray[np.bool_] | None:
-        """Gather rows (contiguous rows are read in place), run the model, and check and write the outputs.
+        """Gather rows (contiguous rows are not copied), run the model, and check and write the outputs.
 
         Args:
             rows: Row indices into the tables.

@@ -1,7 +1,7 @@
 """The engine that runs an ONNX graph on CPU with OpenVINO, which has fast kernels for BF16 and INT8.
 
-OpenVINO starts threads and reads the CPU affinity when it is first used. It is therefore imported in the bound worker,
-and never in a process that forks workers.
+OpenVINO starts threads and reads the CPU affinity when it is first used. It is therefore imported in the bound process,
+and never in one that forks others.
 
 It also computes with 32-bit integers, may turn NaN into a number, and returns zeros for an index that is out of range,
 such as an unknown token. The reference model computes such batches, so that clients get the same errors as without it.

@@ -1,6 +1,10 @@
 """The engines that run a torch model on CPU with ONNX Runtime or OpenVINO, which are faster for most networks.
 
 ONNX Runtime prepacks the weights once, where torch does so for every batch, and it has less overhead per operator.
+
+Like the toolkit's `authoring.torch_export`, this calls `torch.onnx.export`. But that exports the user's Python code,
+and must find the branches that the tracer freezes. A member's file is a graph already, so this only checks its
+operators.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ class MemoryStore:
 
 
 class TuningCache:
-    """Decisions made while loading a model, so that a restarted worker repeats neither measurements nor crashes."""
+    """Decisions made while loading a model, so that a restarted process repeats neither measurements nor crashes."""
 
     def __init__(self, store: TextStore | None = None) -> None:
         """Read from and write to `store`. Without a store, nothing is cached."""

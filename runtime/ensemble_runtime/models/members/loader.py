@@ -148,7 +148,7 @@ def load_member(
         DeviceUnavailableError: The device is unavailable.
     """
     cache = TuningCache() if cache is None else cache
-    np.random.seed()  # forked workers would otherwise share the state of numpy's global generator
+    np.random.seed()  # forked processes would otherwise share the state of numpy's global generator
     all_outputs, outputs = outputs, member.select_outputs(outputs)
     selection, detector = ColumnSelection(member, inputs), Detector.find(member, outputs)
     is_batched = detector is None or detector.is_batched

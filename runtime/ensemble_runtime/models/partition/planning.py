@@ -217,9 +217,9 @@ def choose_plan(
 
 
 def replan(variants: Sequence[GraphVariant], wanted: Partition, costs: CostModel) -> Candidate:
-    """Return the best candidate for a worker that is already planned, even if it misses `latencyMs`.
+    """Return the best candidate for a cell that is already planned, even if it misses `latencyMs`.
 
-    Co-located workers can make everything slower than when the plan was profiled.
+    Co-located cells can make everything slower than when the plan was profiled.
 
     Args:
         costs: The devices' cost model. A candidate over its budget is chosen only if all are.

@@ -49,9 +49,9 @@ class GraphRewriter:
         self.nodes: list[onnx.NodeProto] = []
         self.pieces: dict[str, ChunkedTensor] = {}
         self._joined: set[str] = set()
-        self._cuts: dict[str, list[tuple[int, ...]]] = {}
-        self._given = {x.name: x for x in (*graph.stripped.graph.initializer, *graph.large.values())}
-        self._made: dict[str, onnx.TensorProto] = {}
+        self._split_bounds: dict[str, list[tuple[int, ...]]] = {}
+        self._original_weights = {x.name: x for x in (*graph.stripped.graph.initializer, *graph.large.values())}
+        self._added_weights: dict[str, onnx.TensorProto] = {}
 
     def add(
         self, op_type: str, inputs: Sequence[str], outputs: Sequence[str], name: str, **attributes: object
@@ -70,32 +70,32 @@ class GraphRewriter:
         self.nodes.append(copied)
         return copied
 
-    def weight(self, name: str, value: Array) -> str:
+    def add_weight(self, name: str, value: Array) -> str:
         """Add a weight, unless one of that name was added before."""
-        if name not in self._made:
-            self._made[name] = numpy_helper.from_array(value, name)
+        if name not in self._added_weights:
+            self._added_weights[name] = numpy_helper.from_array(value, name)
         return name
 
-    def part(self, name: str, of: str, rows: slice) -> str:
+    def add_weight_slice(self, name: str, of: str, rows: slice) -> str:
         """Add a slice of a weight, cached across all rewrites of the graph."""
         parts = self.graph.parts
         if name not in parts:
-            value = self.value(of)
+            value = self.read_weight(of)
             assert value is not None, "a weight"
             parts[name] = numpy_helper.from_array(value[rows], name)
-        self._made[name] = parts[name]
+        self._added_weights[name] = parts[name]
         return name
 
-    def sizes(self, name: str) -> tuple[int, ...]:
+    def get_weight_shape(self, name: str) -> tuple[int, ...]:
         """Return the shape of a weight."""
-        return tuple((self._given.get(name) or self._made[name]).dims)
+        return tuple((self._original_weights.get(name) or self._added_weights[name]).dims)
 
-    def value(self, name: str) -> Array | None:
+    def read_weight(self, name: str) -> Array | None:
         """Return a weight's value, or None for a computed tensor."""
-        found = self._given.get(name) or self._made.get(name)
+        found = self._original_weights.get(name) or self._added_weights.get(name)
         return None if found is None else numpy_helper.to_array(found)
 
-    def whole(self, name: str) -> str:
+    def join_chunks(self, name: str) -> str:
         """Ensure that a tensor exists unsplit, by concatenating its chunks if necessary."""
         pieces = self.pieces.get(name)
         if pieces is not None and name not in self._joined:
@@ -103,16 +103,16 @@ class GraphRewriter:
             self.add("Concat", pieces.names, [name], f"{name}/join", axis=pieces.axis)
         return name
 
-    def cut(self, name: str, axis: int, bounds: tuple[int, ...]) -> ChunkedTensor:
+    def split_tensor(self, name: str, axis: int, bounds: tuple[int, ...]) -> ChunkedTensor:
         """Ensure that a tensor exists with the given chunks, by splitting it if necessary."""
         found = self.pieces.get(name)
         if found is not None and (found.axis, found.bounds) == (axis, bounds):
             return found
         prefix = f"{name}/cut{axis}x{len(bounds) - 1}"
-        alike = self._cuts.setdefault(prefix, [])
-        if bounds not in alike:
-            alike.append(bounds)
-        prefix += f"/{alike.index(bounds)}" if alike[0] != bounds else ""
+        known_bounds = self._split_bounds.setdefault(prefix, [])
+        if bounds not in known_bounds:
+            known_bounds.append(bounds)
+        prefix += f"/{known_bounds.index(bounds)}" if known_bounds[0] != bounds else ""
         pieces = ChunkedTensor(axis, tuple(f"{prefix}/{k}" for k in range(len(bounds) - 1)), bounds)
         if pieces.names[0] in self._joined:
             return pieces
@@ -120,17 +120,21 @@ class GraphRewriter:
         sizes = np.array(pieces.sizes, np.int64)
         if self.opset >= 13:
             self.add(
-                "Split", [self.whole(name), self.weight(f"{prefix}/sizes", sizes)], pieces.names, prefix, axis=axis
+                "Split",
+                [self.join_chunks(name), self.add_weight(f"{prefix}/sizes", sizes)],
+                pieces.names,
+                prefix,
+                axis=axis,
             )
         else:
-            self.add("Split", [self.whole(name)], pieces.names, prefix, axis=axis, split=sizes.tolist())
+            self.add("Split", [self.join_chunks(name)], pieces.names, prefix, axis=axis, split=sizes.tolist())
         return pieces
 
-    def graph_of(self) -> Graph:
+    def build_graph(self) -> Graph:
         """Return the rewritten graph, with unsplit outputs."""
         given = self.graph.stripped
         for output in given.graph.output:
-            self.whole(output.name)
+            self.join_chunks(output.name)
         read = {name for node in self.nodes for name in node_inputs(node)} | {x.name for x in given.graph.output}
         model = onnx.ModelProto(ir_version=given.ir_version)
         model.opset_import.extend(given.opset_import)
@@ -139,7 +143,7 @@ class GraphRewriter:
         model.graph.output.extend(given.graph.output)
         model.graph.node.extend(self.nodes)
         model.functions.extend(given.functions)
-        weights = [x for x in chain(self._given.values(), self._made.values()) if x.name in read]
+        weights = [x for x in chain(self._original_weights.values(), self._added_weights.values()) if x.name in read]
         return parse_graph(model, self.graph.input_shapes, weights)
 
 
@@ -206,10 +210,10 @@ def _output_axis(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedT
 def _broadcast_axis(rewriter: GraphRewriter, node: onnx.NodeProto) -> int | None:
     """Return the chunk axis if all chunked inputs agree on it and the other inputs broadcast along it."""
     rank = len(_shape(rewriter, node.output[0]))
-    cut = {rank - len(_shape(rewriter, x)) + y.axis for x in node.input if (y := rewriter.pieces.get(x))}
-    if len(cut) != 1:
+    chunk_axes = {rank - len(_shape(rewriter, x)) + y.axis for x in node.input if (y := rewriter.pieces.get(x))}
+    if len(chunk_axes) != 1:
         return None
-    (axis,) = cut
+    (axis,) = chunk_axes
     for name in node.input:
         shape = _shape(rewriter, name)
         own = axis - (rank - len(shape))
@@ -265,33 +269,33 @@ def _matmul_axis(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedT
 def _concat_axis(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
     rank = len(_shape(rewriter, node.output[0]))
     concat_axis = get_attribute(node, "axis", 0) % rank
-    alike = all(
+    has_equal_chunks = all(
         (found := rewriter.pieces.get(name)) and (found.axis, found.bounds) == (pieces.axis, pieces.bounds)
         for name in node.input
     )
-    return pieces.axis if alike and concat_axis != pieces.axis else None
+    return pieces.axis if has_equal_chunks and concat_axis != pieces.axis else None
 
 
 def _reshape_axis(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
     """Return the chunk axis if the reshape preserves it and all axes before it."""
     axis = pieces.axis
     before, after = _shape(rewriter, node.input[0]), _shape(rewriter, node.output[0])
-    fixed = rewriter.value(node.input[1]) is not None and not get_attribute(node, "allowzero", 0)
+    fixed = rewriter.read_weight(node.input[1]) is not None and not get_attribute(node, "allowzero", 0)
     return axis if fixed and before[: axis + 1] == after[: axis + 1] else None
 
 
 def _chunk_shape(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> str:
-    shape = rewriter.value(node.input[1])
+    shape = rewriter.read_weight(node.input[1])
     assert shape is not None
     changed = shape.copy()
     if changed[pieces.axis] > 0:
         changed[pieces.axis] = 0  # 0 copies the chunk's own length
-    return rewriter.weight(f"{node.name}/shape", changed)
+    return rewriter.add_weight(f"{node.name}/shape", changed)
 
 
 def _gather_from_chunk(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> bool:
     """Rewrite a Gather of one time step, usually the last, to read from the chunk that contains it."""
-    index = rewriter.value(node.input[1])
+    index = rewriter.read_weight(node.input[1])
     rank = len(_shape(rewriter, node.input[0]))
     if index is None or index.ndim or node.input[0] not in rewriter.pieces:
         return False
@@ -301,14 +305,14 @@ def _gather_from_chunk(rewriter: GraphRewriter, node: onnx.NodeProto, pieces: Ch
     k = next(k for k in range(len(pieces.names)) if step < pieces.bounds[k + 1])
     copy = rewriter.copy(node)
     copy.input[0] = pieces.names[k]
-    copy.input[1] = rewriter.weight(f"{node.name}/step", np.array(step - pieces.bounds[k], index.dtype))
+    copy.input[1] = rewriter.add_weight(f"{node.name}/step", np.array(step - pieces.bounds[k], index.dtype))
     return True
 
 
 def _shape(rewriter: GraphRewriter, name: str) -> tuple[int, ...]:
     if name in rewriter.graph.tensors:
         return rewriter.graph.tensors[name].shape
-    value = rewriter.value(name)
+    value = rewriter.read_weight(name)
     return () if value is None else value.shape
 
 
@@ -317,7 +321,7 @@ def _axes(rewriter: GraphRewriter, node: onnx.NodeProto) -> list[int] | None:
     found = get_attribute(node, "axes")
     if found is not None:
         return list(found)
-    value = rewriter.value(node.input[1]) if len(node.input) > 1 else None
+    value = rewriter.read_weight(node.input[1]) if len(node.input) > 1 else None
     return None if value is None else [int(axis) for axis in value.reshape(-1)]
 
 
@@ -390,9 +394,9 @@ def split_recurrent(graph: Graph, steps: Mapping[str, int]) -> Graph:
             _split_node(rewriter, node, chunk)
         elif not _propagate_chunks(rewriter, node):
             for name in graph.by_name[node.name].inputs:
-                rewriter.whole(name)
+                rewriter.join_chunks(name)
             rewriter.copy(node)
-    return rewriter.graph_of()
+    return rewriter.build_graph()
 
 
 _ACTIVATIONS = {"LSTM": 3, "GRU": 2, "RNN": 1}
@@ -458,11 +462,11 @@ class RecurrentNode:
             return None
         half = len(names) // 2
         share: dict[str, object] = {"activations": names[half * side : half * (side + 1)]}
-        for key, takers in (("activation_alpha", _WITH_ALPHA), ("activation_beta", _WITH_BETA)):
+        for key, kinds_with_parameter in (("activation_alpha", _WITH_ALPHA), ("activation_beta", _WITH_BETA)):
             values = found.get(key)
             if values is None:
                 continue
-            counts = [sum(x.lower() in takers for x in names[half * i : half * (i + 1)]) for i in (0, 1)]
+            counts = [sum(x.lower() in kinds_with_parameter for x in names[half * i : half * (i + 1)]) for i in (0, 1)]
             if not isinstance(values, list) or len(values) != sum(counts):
                 return None
             share[key] = values[: counts[0]] if side == 0 else values[counts[0] :]
@@ -476,8 +480,10 @@ def _can_split(recurrence: RecurrentNode, weights: set[str], opset: int) -> bool
     opset.
     """
     some, every = any(recurrence.states), all(recurrence.states)
-    apart = every and not recurrence.input(4) if some else len(recurrence.directions) > 1 or recurrence.batch_first
-    if opset < _STATES_OPSET and not apart:
+    needs_no_new_operator = (
+        every and not recurrence.input(4) if some else len(recurrence.directions) > 1 or recurrence.batch_first
+    )
+    if opset < _STATES_OPSET and not needs_no_new_operator:
         return False
     fixed = [recurrence.input(i) for i in (1, 2, 3, *([7] if recurrence.kind == "LSTM" else []))]
     return all(not name or name in weights for name in fixed) and recurrence.activations(0) is not None
@@ -498,8 +504,8 @@ def _split_node(rewriter: GraphRewriter, node: onnx.NodeProto, steps: int) -> No
     recurrence = RecurrentNode(node)
     x = _time_major_input(rewriter, recurrence)
     length = rewriter.graph.tensors[recurrence.input(0)].shape[1 if recurrence.batch_first else 0]
-    cuts = 0 < steps < length and rewriter.opset >= _min_chunking_opset(recurrence)
-    bounds = (*range(0, length, steps), length) if cuts else (0, length)
+    splits_time = 0 < steps < length and rewriter.opset >= _min_chunking_opset(recurrence)
+    bounds = (*range(0, length, steps), length) if splits_time else (0, length)
     sides = [
         _DirectionWriter(rewriter, recurrence, side).write(x, bounds) for side in range(len(recurrence.directions))
     ]
@@ -531,7 +537,7 @@ class _DirectionWriter:
         self._side = side
         self._direction = recurrence.directions[side]
         self._name = recurrence.node.name + (f"/{self._direction}" if len(recurrence.directions) > 1 else "")
-        self._hidden = rewriter.sizes(recurrence.input(2))[2]
+        self._hidden = rewriter.get_weight_shape(recurrence.input(2))[2]
         keep = {k: v for k, v in recurrence.attributes.items() if not k.startswith("activation")}
         keep |= recurrence.activations(side) or {}
         keep |= {"direction": self._direction, "hidden_size": self._hidden}
@@ -541,7 +547,11 @@ class _DirectionWriter:
     def write(self, x: str, bounds: tuple[int, ...]) -> _DirectionOutputs:
         """Emit the chunks in the order in which the state passes through them."""
         node, count = self._node, len(bounds) - 1
-        pieces = self._rewriter.cut(x, 0, bounds) if count > 1 else ChunkedTensor(0, (self._rewriter.whole(x),), bounds)
+        pieces = (
+            self._rewriter.split_tensor(x, 0, bounds)
+            if count > 1
+            else ChunkedTensor(0, (self._rewriter.join_chunks(x),), bounds)
+        )
         weights = [self._weight_slice(node.input(i)) for i in (1, 2, 3)]
         peepholes = [self._weight_slice(node.input(7))] if node.kind == "LSTM" else []
         states = self._initial_states(pieces.names[0]) if count > 1 or any(node.states) else []
@@ -560,7 +570,7 @@ class _DirectionWriter:
     def _weight_slice(self, name: str) -> str:
         if not name or len(self._node.directions) == 1:
             return name
-        return self._rewriter.part(f"{name}/{self._direction}", name, slice(self._side, self._side + 1))
+        return self._rewriter.add_weight_slice(f"{name}/{self._direction}", name, slice(self._side, self._side + 1))
 
     def _initial_states(self, x: str) -> list[str]:
         # Explicit zero states make the first chunk identical to the others, so that one session serves all.
@@ -571,20 +581,20 @@ class _DirectionWriter:
         """Return this direction's initial state, with shape (1, rows, hidden)."""
         name = f"{self._name}/from/{state}"
         if self._node.batch_first:
-            state = self._rewriter.emit("Transpose", [self._rewriter.whole(state)], f"{name}/t", perm=[1, 0, 2])
+            state = self._rewriter.emit("Transpose", [self._rewriter.join_chunks(state)], f"{name}/t", perm=[1, 0, 2])
         if len(self._node.directions) > 1:
-            state = self._rewriter.cut(state, 0, (0, 1, 2)).names[self._side]
+            state = self._rewriter.split_tensor(state, 0, (0, 1, 2)).names[self._side]
         if not self._node.input(4):
-            return self._rewriter.whole(state)
+            return self._rewriter.join_chunks(state)
         # A sequence of length 0 ends with a zero state, regardless of its initial state.
         some = self._nonempty_mask(self._node.input(4), f"{name}/some")
         share = self._rewriter.emit("Cast", [some], f"{name}/share", to=self._element_type())
-        return self._rewriter.emit("Mul", [self._rewriter.whole(state), share], name)
+        return self._rewriter.emit("Mul", [self._rewriter.join_chunks(state), share], name)
 
     def _state_shape(self, x: str) -> str:
         name = f"{self._name}/shape"
-        one = self._rewriter.weight("partition/one", np.array([1], np.int64))
-        hidden = self._rewriter.weight(f"partition/{self._hidden}", np.array([self._hidden], np.int64))
+        one = self._rewriter.add_weight("partition/one", np.array([1], np.int64))
+        hidden = self._rewriter.add_weight(f"partition/{self._hidden}", np.array([self._hidden], np.int64))
         shape = self._rewriter.emit("Shape", [x], f"{name}/x")
         rows = self._rewriter.emit("Gather", [shape, one], f"{name}/rows")
         return self._rewriter.emit("Concat", [one, rows, hidden], name, axis=0)
@@ -604,12 +614,12 @@ class _DirectionWriter:
         if not lengths or len(bounds) == 2:
             return lengths
         start, size = bounds[k], bounds[k + 1] - bounds[k]
-        before = self._rewriter.weight(f"partition/int32/{start}", np.array(start, np.int32))
-        zero = self._rewriter.weight("partition/int32/0", np.array(0, np.int32))
-        most = self._rewriter.weight(f"partition/int32/{size}", np.array(size, np.int32))
+        before = self._rewriter.add_weight(f"partition/int32/{start}", np.array(start, np.int32))
+        zero = self._rewriter.add_weight("partition/int32/0", np.array(0, np.int32))
+        chunk_size = self._rewriter.add_weight(f"partition/int32/{size}", np.array(size, np.int32))
         left = self._rewriter.emit("Sub", [lengths, before], f"{name}/left")
         some = self._rewriter.emit("Max", [left, zero], f"{name}/some")
-        return self._rewriter.emit("Min", [some, most], f"{name}/lengths")
+        return self._rewriter.emit("Min", [some, chunk_size], f"{name}/lengths")
 
     def _carry_states(self, lengths: str, before: list[str], after: list[str], name: str, count: int) -> list[str]:
         """Return the states after a chunk. Rows without steps in it keep theirs (ONNX Runtime would return zeros)."""
@@ -623,8 +633,8 @@ class _DirectionWriter:
 
     def _nonempty_mask(self, lengths: str, name: str) -> str:
         """Return a mask of the rows with nonzero length, with shape (1, rows, 1)."""
-        zero = self._rewriter.weight("partition/int32/0", np.array(0, np.int32))
-        shape = self._rewriter.weight("partition/rows", np.array([1, -1, 1], np.int64))
+        zero = self._rewriter.add_weight("partition/int32/0", np.array(0, np.int32))
+        shape = self._rewriter.add_weight("partition/rows", np.array([1, -1, 1], np.int64))
         flat = self._rewriter.emit("Greater", [lengths, zero], f"{name}/flat")
         return self._rewriter.emit("Reshape", [flat, shape], name)
 
@@ -642,7 +652,7 @@ def _time_major_input(rewriter: GraphRewriter, recurrence: RecurrentNode) -> str
             rewriter.emit("Transpose", [piece], result, perm=[1, 0, 2])
         rewriter.pieces[name] = ChunkedTensor(0, transposed, pieces.bounds)
         return name
-    return rewriter.emit("Transpose", [rewriter.whole(x)], name, perm=[1, 0, 2])
+    return rewriter.emit("Transpose", [rewriter.join_chunks(x)], name, perm=[1, 0, 2])
 
 
 def _join_directions(

@@ -47,7 +47,7 @@ from ensemble_runtime.server.dispatch.port import (
     RequestOptions,
     RequestTooLargeError,
 )
-from ensemble_runtime.server.dispatch.sending import LockingQueueSender, QueueSender, SubsetRequests, WorkerNotifier
+from ensemble_runtime.server.dispatch.sending import LockingQueueSender, ProcessNotifier, QueueSender, SubsetRequests
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.codes import (
     CANCEL,
@@ -158,7 +158,7 @@ class Batcher:
         """Whether fused groups or shards sum their members, so that per-member outputs exist only on request."""
         self._sample_row_bytes = len(config.members) * sum(geometry.output_strides) if self._sums else 0
         self._segment = min(geometry.segments)
-        self._wake = WorkerNotifier(arena, doorbells).ring
+        self._wake = ProcessNotifier(arena, doorbells).ring
         self._pending: list[RowLease] = []
         self._priority: list[RowLease] = []
         self._background: dict[RowLease, int] = {}

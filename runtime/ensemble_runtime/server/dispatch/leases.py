@@ -46,8 +46,8 @@ class RowAllocator:
     """Allocates contiguous runs of rows, first fit, and merges freed ones with their neighbours.
 
     Single rows, the common case on the fast path, come from a strip, one after the other: requests that arrive together
-    are adjacent then, and cells read them in place. Freed rows are merged when the strip is used up, and the next one
-    is the lowest that fits, so that few distinct rows are used and stay in the processor's cache.
+    are adjacent then, and cells read them without a copy. Freed rows are merged when the strip is used up, and the next
+    one is the lowest that fits, so that few distinct rows are used and stay in the processor's cache.
     """
 
     def __init__(self, rows: int, taken: Iterable[tuple[int, int]] = ()) -> None:

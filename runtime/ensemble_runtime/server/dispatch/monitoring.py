@@ -106,7 +106,7 @@ class HealthReader:
     def _explain_missing_members(self, cells: Sequence[CellStatus], unserved: Sequence[str]) -> list[str]:
         """Return a reason if too few members are served, or if the server is still starting some."""
         if len(self._combined) - len(unserved) < self._needed:
-            return [f"no worker is ready for {', '.join(unserved)}{self._format_errors(unserved)}"]
+            return [f"no cell is ready for {', '.join(unserved)}{self._format_errors(unserved)}"]
         if self._arena.starting[0] and self._arena.transforms.has_loaded(0):
             late = [*dict.fromkeys(cell.member for cell in cells if cell.state != STATE_NAMES[READY])]
             return [f"still starting {', '.join(late)}{self._format_errors(late)}".rstrip()]
@@ -204,7 +204,7 @@ class HealthReader:
             decisions=tuple(caches[1].read_shared_decisions().items()),
             verification=caches[1].get_verification() if arena.versions.read().current.config.verification else None,
         )
-        return self._add_worker_counters(status, index) if self._config.in_place else status
+        return self._add_worker_counters(status, index) if self._config.is_in_process else status
 
     def _add_worker_counters(self, status: CellStatus, cell: int) -> CellStatus:
         """In-process, the workers are dealt out to the devices, and each cell reports those of its device."""
@@ -234,7 +234,7 @@ class HealthReader:
 
 def is_combiner_missing(arena: Arena) -> bool:
     """Return whether requests need the combiner, and it is not ready. An ensemble that runs in-process has none."""
-    return not arena.config.in_place and not arena.service_pids[SERVICES.index("combiner")]
+    return not arena.config.is_in_process and not arena.service_pids[SERVICES.index("combiner")]
 
 
 def required_members(config: RuntimeConfig) -> int:

@@ -275,7 +275,7 @@ class Health:
 
     ready: bool
     reason: str
-    """Empty when ready; otherwise names the members without a worker."""
+    """Empty when ready; otherwise names the members without a cell."""
     cells: tuple[CellStatus, ...]
     processes: dict[str, int]
     """Role -> pid of the pipeline's processes: supervisor, gateway, combiner, fork server."""

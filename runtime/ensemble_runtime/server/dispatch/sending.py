@@ -202,13 +202,13 @@ class FinishTimes:
         self._is_slow = max(fastest) >= _SLOW_ROW_NS
 
 
-class WorkerNotifier:
+class ProcessNotifier:
     """Wakes prediction processes for new requests."""
 
     def __init__(self, arena: Arena, doorbells: Doorbells) -> None:
         self._queues = arena.queues
         self._idle = arena.idle
-        self._workers = doorbells.workers
+        self._doorbells = doorbells.processes
         self._processes = arena.geometry.processes_of
         self._leaders = sorted(set(arena.geometry.leaders))
         self._has_replicas = any(len(processes) > 1 for processes in self._processes)
@@ -225,9 +225,9 @@ class WorkerNotifier:
             members: The members whose queues received them; None: all.
             is_one_batch: The members' calls are expensive, and one cell of each will take all the requests.
         """
-        workers = self._workers
+        doorbells = self._doorbells
         if not self._has_replicas and members is None:
-            for doorbell in workers:
+            for doorbell in doorbells:
                 ring(doorbell)
             return
         idle = self._idle
@@ -245,7 +245,7 @@ class WorkerNotifier:
                 wanted = [processes[turn]]
             rung.update(wanted)
         for process in rung:
-            ring(workers[process])
+            ring(doorbells[process])
 
 
 @dataclass(frozen=True, slots=True)

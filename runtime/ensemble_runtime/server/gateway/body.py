@@ -1,8 +1,8 @@
 """Reads the body of an inference request.
 
 Binary tensors after a small JSON header stream straight into the lease through a `BodyReader`, as does a file for
-the transforms. Small JSON that arrives at once is parsed in place. Any other body is collected in a `BodyBuffer` and
-parsed first, and its tensors then pass through the same reader.
+the transforms. Small JSON that arrives at once is parsed without a copy. Any other body is collected in a `BodyBuffer`
+and parsed first, and its tensors then pass through the same reader.
 """
 
 from __future__ import annotations

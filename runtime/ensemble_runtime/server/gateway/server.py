@@ -19,6 +19,7 @@ import uvloop
 from aiohttp import web
 
 from ensemble_runtime.config import RuntimeConfig, Serving
+from ensemble_runtime.server.cells.remote.wire import SHARD_INFER_PATH
 from ensemble_runtime.server.dispatch.batching import Batcher
 from ensemble_runtime.server.dispatch.port import Lease, Pipeline
 from ensemble_runtime.server.gateway import limits
@@ -38,7 +39,6 @@ from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.doorbells import Doorbells
 from ensemble_runtime.server.shm.gateway_tables import GatewayTables
 from ensemble_runtime.server.supervise.listeners import Listeners
-from ensemble_runtime.server.workers.remote.wire import SHARD_INFER_PATH
 
 if TYPE_CHECKING:
     from ensemble_runtime.server.gateway.grpc.server import GrpcPort

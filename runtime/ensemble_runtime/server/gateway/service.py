@@ -211,7 +211,7 @@ class InferenceService:
         health = self.pipeline.health()
         if not health.ready:
             raise unavailable(f"model '{self.config.name}' is not ready: {health.reason}")
-        # From here on the pipeline decides: a queued request may outlast a worker restart or meet a quorum.
+        # From here on the pipeline decides: a queued request may outlast a process restart or meet a quorum.
         self._was_ready[0] = 1
 
 

@@ -20,6 +20,12 @@ from ensemble_runtime.config.combining.rules import is_installed, rule_traits
 from ensemble_runtime.config.fusion import expand_fused_groups
 from ensemble_runtime.models.combine.rules.base import ALL_ROWS
 from ensemble_runtime.models.combine.rules.registry import partial_accumulator
+from ensemble_runtime.server.cells.remote.wire import (
+    PARTIAL_SUM_FIELD,
+    UNKNOWN_ROWS_FIELD,
+    PartialSumSpec,
+    read_authorization,
+)
 from ensemble_runtime.server.dispatch.port import COMPLETE, InferenceOutcome, Lease, Pipeline, RequestOptions
 from ensemble_runtime.server.gateway.errors import bad_request
 from ensemble_runtime.server.gateway.protocol.encoder import ResponseEncoder
@@ -27,12 +33,6 @@ from ensemble_runtime.server.gateway.protocol.parser import InferRequest, Reques
 from ensemble_runtime.server.gateway.response import Response, ResponseTemplate
 from ensemble_runtime.server.gateway.service import InferenceService
 from ensemble_runtime.server.shm.gateway_tables import GatewayTables
-from ensemble_runtime.server.workers.remote.wire import (
-    PARTIAL_SUM_FIELD,
-    UNKNOWN_ROWS_FIELD,
-    PartialSumSpec,
-    read_authorization,
-)
 
 _MAX_JSON_BYTES = 65_536
 """The allowance for a request's JSON header."""

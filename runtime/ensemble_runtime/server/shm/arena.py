@@ -133,12 +133,12 @@ class Geometry:
         together = {remote.name for remote in config.remotes}
         together |= {device.name for device in config.devices if is_single_process(config, device)}
         cell_groups = computed_cells(config)
-        workers = {cell: place for place, cells in enumerate(cell_groups) for cell in cells}
+        groups = {cell: place for place, cells in enumerate(cell_groups) for cell in cells}
         shared = find_shared_processes(config)
         hosts: list[object] = []
         for index, cell in enumerate(config.cells):
-            worker = workers[index]
-            hosts.append(cell.device if cell.device in together else shared.get(worker, worker))
+            group = groups[index]
+            hosts.append(cell.device if cell.device in together else shared.get(group, group))
         hosts = _join_module_cells(config, hosts)
         numbers = {host: process for process, host in enumerate(dict.fromkeys(hosts))}
         processes = _group_indices([numbers[host] for host in hosts], len(numbers))
@@ -156,7 +156,7 @@ class Geometry:
             member_of=tuple(members),
             cells_of=cells_of,
             processes_of=tuple(tuple(sorted({numbers[hosts[c]] for c in group})) for group in cells_of),
-            reporters=_assign_reporters(config, workers),
+            reporters=_assign_reporters(config, groups),
             in_flight=tuple(batches_in_flight(config, cell) for cell in config.cells),
             segments=tuple(min(config.cells[c].batch_size for c in group) for group in cells_of),
             leaders=group_leaders(config),
@@ -297,7 +297,7 @@ class Arena:
 
     def list_tuning_caches(self, worker_set: int) -> list[TuningCache]:
         """Return the cache of each cell. In-process, a set of transform workers has one for all cells of a member."""
-        if not self.config.in_place:
+        if not self.config.is_in_process:
             return self.tuning_caches
         return [self.transforms.tuning_caches[worker_set][member] for member in self.geometry.member_of]
 
@@ -390,8 +390,8 @@ def _group_indices(groups: Sequence[int], count: int) -> tuple[tuple[int, ...], 
     return tuple(map(tuple, places))
 
 
-def _assign_reporters(config: RuntimeConfig, workers: Mapping[int, int]) -> tuple[int, ...]:
-    reporters = [workers[cell] for cell in range(len(config.cells))]
+def _assign_reporters(config: RuntimeConfig, groups: Mapping[int, int]) -> tuple[int, ...]:
+    reporters = [groups[cell] for cell in range(len(config.cells))]
     for remote in config.remotes:
         cells = [i for i, cell in enumerate(config.cells) if cell.device == remote.name]
         width = max(1, len(cells) // remote.connections)

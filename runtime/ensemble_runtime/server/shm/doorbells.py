@@ -85,7 +85,7 @@ Doorbell = int | Semaphore
 class Doorbells:
     """One doorbell for each process that sleeps; every process inherits all of them."""
 
-    workers: tuple[Doorbell, ...]
+    processes: tuple[Doorbell, ...]
     turns: tuple[Semaphore, ...]
     """A second doorbell per prediction process, used to wait for a shared device; new requests do not ring it."""
     combiner: int
@@ -96,33 +96,35 @@ class Doorbells:
     """For each gateway, the link to its transform workers; none without transforms."""
 
     @staticmethod
-    def create(workers: int, gateways: int = 1, polling: Collection[int] = (), transform_workers: int = 0) -> Doorbells:
+    def create(
+        processes: int, gateways: int = 1, polling: Collection[int] = (), transform_workers: int = 0
+    ) -> Doorbells:
         """Create the doorbells; the prediction processes in `polling` get an eventfd."""
-        semaphores = Semaphore.create_many(2 * workers)
-        processes = workers + gateways + transform_workers + 1  # and the combiner
+        semaphores = Semaphore.create_many(2 * processes)
+        process_count = processes + gateways + transform_workers + 1  # and the combiner
         # A small pod sees all cores of its node, but spinning on them would use up its quota.
         cores = min(len(os.sched_getaffinity(0)), resources.core_quota())
         return Doorbells(
-            spins=cores >= processes,
-            workers=tuple(os.eventfd(0, os.EFD_CLOEXEC) if p in polling else semaphores[p] for p in range(workers)),
-            turns=semaphores[workers:],
+            spins=cores >= process_count,
+            processes=tuple(os.eventfd(0, os.EFD_CLOEXEC) if p in polling else semaphores[p] for p in range(processes)),
+            turns=semaphores[processes:],
             combiner=os.eventfd(0, os.EFD_CLOEXEC),
             gateways=tuple(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK) for _ in range(gateways)),
             transforms=tuple(TransformLink.create() for _ in range(gateways if transform_workers else 0)),
         )
 
-    def only(self, processes: Collection[int]) -> Doorbells:
+    def only(self, kept: Collection[int]) -> Doorbells:
         """Close the eventfds of all prediction processes except these, and return the remaining doorbells."""
-        workers = list(self.workers)
-        for process, doorbell in enumerate(workers):
-            if isinstance(doorbell, int) and process not in processes:
+        processes = list(self.processes)
+        for process, doorbell in enumerate(processes):
+            if isinstance(doorbell, int) and process not in kept:
                 os.close(doorbell)
-                workers[process] = -1
-        return replace(self, workers=tuple(workers))
+                processes[process] = -1
+        return replace(self, processes=tuple(processes))
 
     def descriptor(self, process: int) -> int:
         """Return the eventfd of a prediction process that polls."""
-        doorbell = self.workers[process]
+        doorbell = self.processes[process]
         assert isinstance(doorbell, int), f"process {process} polls nothing"
         return doorbell
 

@@ -137,10 +137,10 @@ class QueueConsumer:
     def _fair_share(self, waiting: int) -> int:
         """Return this cell's fair share of the entries, leaving some for the member's idle cells."""
         idle = self._arena.idle
-        workers = 1 + sum([idle[process] for process in self._siblings])
-        if workers > 1 and self.undivided_rows > 1:
-            workers = max(1, min(workers, self.waiting_rows() // self.undivided_rows))
-        return min(-(-waiting // workers), self._limit)
+        cells = 1 + sum([idle[process] for process in self._siblings])
+        if cells > 1 and self.undivided_rows > 1:
+            cells = max(1, min(cells, self.waiting_rows() // self.undivided_rows))
+        return min(-(-waiting // cells), self._limit)
 
     def _take_priority(self, ring: Ring) -> int:
         entries = rings.peek_by_priority(ring, self._arena.requests.priority, self._limit)

@@ -5,6 +5,10 @@ fork, and never runs a model itself.
 
 It also forks a spare, which replaces it if it dies. A new fork server would import the libraries again, and its
 children would share no pages with the earlier ones.
+
+Unlike the toolkit's `clients.host`, it forks within one replica. Its children inherit the arena and the doorbells, and
+become children of the supervisor, which restarts them. A host runs whole subcommands, in any interpreter, and shares
+nothing with them but imports.
 """
 
 from __future__ import annotations
@@ -28,18 +32,18 @@ def run_fork_server(
     channel: socket.socket,
     modules: tuple[str, ...],
     parent: int,
-    run_worker: Callable[[str], int],
+    run_role: Callable[[str], int],
     hidden: tuple[str, ...] = (),
     libraries: tuple[str, ...] = (),
 ) -> int:
-    """Import the modules, then fork a worker for each role received on the channel.
+    """Import the modules, then fork a process for each role received on the channel.
 
     Args:
         channel: A connected SOCK_SEQPACKET socket. Requests are roles; replies are "role pid". A request for the
             spare comes with the spare's channel.
         modules: Modules to preload. Import errors are left for the member that needs the module to report.
         parent: The supervisor's pid.
-        run_worker: Runs the worker of a role in the forked child, and returns its exit code.
+        run_worker: Runs the process of a role in the forked child, and returns its exit code.
         hidden: See `preload`.
         libraries: Further modules that the models' files name; see `preload_libraries`.
     """
@@ -47,10 +51,10 @@ def run_fork_server(
     preload_libraries(libraries)
     gc.collect()
     gc.freeze()  # the collector would otherwise write into pages that all children share
-    return serve_fork_requests(channel, parent, run_worker)
+    return serve_fork_requests(channel, parent, run_role)
 
 
-def serve_fork_requests(channel: socket.socket, parent: int, run_worker: Callable[[str], int]) -> int:
+def serve_fork_requests(channel: socket.socket, parent: int, run_role: Callable[[str], int]) -> int:
     """Report that this process is ready, and fork a child for each request; see `run_fork_server`."""
     channel.send(READY)
     while True:
@@ -60,9 +64,9 @@ def serve_fork_requests(channel: socket.socket, parent: int, run_worker: Callabl
             return 0
         if role == SPARE_FORK_SERVER:
             with socket.socket(fileno=descriptors[0]) as spare_channel:
-                _fork_twice(channel, role, parent, partial(serve_fork_requests, spare_channel, parent, run_worker))
+                _fork_twice(channel, role, parent, partial(serve_fork_requests, spare_channel, parent, run_role))
         else:
-            _fork_twice(channel, role, parent, partial(run_worker, role))
+            _fork_twice(channel, role, parent, partial(run_role, role))
 
 
 def _fork_twice(channel: socket.socket, role: str, parent: int, main: Callable[[], int]) -> None:

@@ -66,7 +66,7 @@ class ProgramServer:
 
     def run(self, arena: Arena, doorbells: Doorbells, supervisor: int, register: Callable[[str], int]) -> int:
         """Run the program server in this process. `register` returns a role's worker once the supervisor knows it."""
-        from ensemble_runtime.server.workers.transform.process import load_shared_program  # imported on demand
+        from ensemble_runtime.server.workers.process import load_shared_program  # imported on demand
 
         run_worker = load_shared_program(arena, doorbells, self.worker_set)
         if run_worker is None:

@@ -45,17 +45,17 @@ def requeue_in_flight(arena: Arena, doorbells: Doorbells, cell: int) -> None:
     lost = entries[entries[:, ATTEMPTS] >= _MAX_ATTEMPTS]
     _report(arena, member, lost, DIED)
     # Always ring: the cell may have died between a report and its doorbell, or while waking another process.
-    for doorbell in (doorbells.combiner, *doorbells.gateways, *doorbells.workers, *doorbells.turns):
+    for doorbell in (doorbells.combiner, *doorbells.gateways, *doorbells.processes, *doorbells.turns):
         ring(doorbell)
     if len(entries):
         logger.warning("work requeued", extra={"member": name, "again": len(again), "failed": len(lost)})
 
 
 def skip_abandoned(arena: Arena, doorbells: Doorbells, member: int) -> bool:
-    """If a member has no worker, report the entries of finished requests as skipped, so that their rows are freed.
+    """If a member has no cell, report the entries of finished requests as skipped, so that their rows are freed.
 
     Returns:
-        Whether the member has no worker.
+        Whether the member has no cell.
     """
     supervisor = len(arena.config.cells)
     cells = arena.geometry.cells_of[member]
@@ -116,5 +116,5 @@ def cancel_orphaned_requests(arena: Arena, doorbells: Doorbells, gateway: int = 
     arena.gateway_tables.forget(gateway)
     for ring_ in (arena.controls[gateway], arena.completions[gateway]):
         ring_.head = ring_.tail
-    for doorbell in doorbells.workers:
+    for doorbell in doorbells.processes:
         ring(doorbell)

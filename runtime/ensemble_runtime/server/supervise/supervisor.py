@@ -42,6 +42,10 @@ from ensemble_runtime.models.combine.rules.registry import COMBINATION_MODEL, ch
 from ensemble_runtime.models.devices.resources import retain_freed_memory
 from ensemble_runtime.models.devices.threads import limit_threads
 from ensemble_runtime.models.members.loader import list_needless_modules, preload_modules
+from ensemble_runtime.server.cells.modules.process import run_module_cells
+from ensemble_runtime.server.cells.prediction_process import run_prediction
+from ensemble_runtime.server.cells.remote.process import run_remote
+from ensemble_runtime.server.cells.remote.wire import read_authorization
 from ensemble_runtime.server.combiner import run_combination
 from ensemble_runtime.server.shm.arena import SERVICES, Arena, fit_default_queue, gateway_roles
 from ensemble_runtime.server.shm.codes import FAILED, READY, STARTING
@@ -88,10 +92,6 @@ from ensemble_runtime.server.supervise.transform_workers import (
     record_transform_exit,
 )
 from ensemble_runtime.server.supervise.updates import UpdateFile, Updater
-from ensemble_runtime.server.workers.modules.process import run_module_cells
-from ensemble_runtime.server.workers.prediction_process import run_prediction
-from ensemble_runtime.server.workers.remote.process import run_remote
-from ensemble_runtime.server.workers.remote.wire import read_authorization
 from ensemble_runtime.util.processes.lifetime import adopt_orphans
 from ensemble_runtime.util.processes.variables import apply_variables
 
@@ -227,11 +227,11 @@ class Supervisor:
         """An app may have replaced its files, so a worker that replaces another imports it again, as in gunicorn."""
         programs = [server.role for server in self._program_servers]
         roles = [*programs, COMBINER, *map(str, processes), *self._transform_workers, *self._gateways]
-        self._uses_fork_server = any(map(self._from_fork_server, processes)) and not config.in_place
+        self._uses_fork_server = any(map(self._from_fork_server, processes)) and not config.is_in_process
         if self._uses_fork_server:
             roles = [FORK_SERVER, *roles, SPARE_FORK_SERVER]
         self._records = {role: ProcessRecord() for role in roles}
-        if config.in_place:  # the transform workers compute the members, and no row enters the arena
+        if config.is_in_process:  # the transform workers compute the members, and no row enters the arena
             for role in (COMBINER, *map(str, processes)):
                 self._records[role].due = None
         self._channel: socket.socket | None = None
@@ -240,7 +240,7 @@ class Supervisor:
         self._unannounced = UnannouncedExits()
         self._throttle = LoadThrottle()
         self._unserved = False
-        """Whether some member has no worker now."""
+        """Whether some member has no cell now."""
         self._stopping, self._kill_at = False, 0.0
         self._kill_workers_at = math.inf
         arena.starting[0] = 1
@@ -258,7 +258,7 @@ class Supervisor:
     def run(self) -> int:
         """Start all processes and supervise them until a signal to stop."""
         if not adopt_orphans():
-            # The fork server's workers could not be supervised, so each worker imports its libraries itself.
+            # The fork server's children could not be supervised, so each process imports its libraries itself.
             self._uses_fork_server = False
             self._records.pop(FORK_SERVER, None)
             self._records.pop(SPARE_FORK_SERVER, None)
@@ -467,7 +467,7 @@ class Supervisor:
             limit_threads(1)  # for a stacking model, or the user's rule
             return run_combination(self.arena, self.doorbells.only(()), self.models)
         if channel is None:
-            return self._run_worker(role)
+            return self._run_model_process(role)
         return self._run_fork_server(parent, channel)
 
     def _run_fork_server(self, parent: int, channel: socket.socket) -> int:
@@ -480,7 +480,7 @@ class Supervisor:
         runs_only_members = not config.transforms and config.combination.model is None
         hidden = list_needless_modules(config.members) if runs_only_members else ()
         libraries = list_named_libraries(self._list_files(members))
-        return fork_server.run_fork_server(channel, modules, parent, self._run_worker, hidden, libraries)
+        return fork_server.run_fork_server(channel, modules, parent, self._run_model_process, hidden, libraries)
 
     def _list_files(self, members: Sequence[Member]) -> Iterator[tuple[ModelSource, Path]]:
         """Yield the files of these members and of the transforms."""
@@ -493,7 +493,7 @@ class Supervisor:
             for role, source in transform.sources.items():
                 yield source, self.models[format_file_key(index, role)].path
 
-    def _run_worker(self, role: str) -> int:
+    def _run_model_process(self, role: str) -> int:
         for model in self.models.values():
             model.release()
         if role in self._transform_workers:
@@ -511,7 +511,7 @@ class Supervisor:
         return run_prediction(self.arena, doorbells, process, self.models)
 
     def _run_transform_worker(self, role: str) -> int:
-        from ensemble_runtime.server.workers.transform.process import run_transform_worker  # imported on demand
+        from ensemble_runtime.server.workers.process import run_transform_worker  # imported on demand
 
         return run_transform_worker(self.arena, self.doorbells.only(()), self._await_worker(role))
 
@@ -641,7 +641,7 @@ class Supervisor:
 
     def _update_arena_after_exit(self, role: str, status: int) -> None:
         if role.isdigit():
-            self._handle_worker_exit(int(role), status)
+            self._handle_prediction_exit(int(role), status)
         elif role in self._transform_workers:
             is_expected = self._stopping or self._has_dead_gateway(role)
             worker = self._transform_workers[role]
@@ -654,14 +654,14 @@ class Supervisor:
             self.arena.combiner_busy_since[0] = 0
             self.arena.exits_since_ready[-1] += 1
 
-    def _handle_worker_exit(self, process: int, status: int) -> None:
+    def _handle_prediction_exit(self, process: int, status: int) -> None:
         """Requeue the process's in-flight work. An exit during the first start ends the runtime.
 
         If an engine caused the exit, the process restarts without that engine.
         """
         self.arena.pids[process] = 0
         if self.updater is not None:
-            self.updater.handle_worker_exit(process, status)
+            self.updater.handle_prediction_exit(process, status)
         self.arena.idle[process] = self.arena.waits_for_device[process] = self.arena.asleep_since[process] = 0
         cells = self.arena.geometry.processes[process]
         if demote_crashed_engines(self.arena, cells, status):
@@ -685,7 +685,7 @@ class Supervisor:
             recovery.cancel_orphaned_requests(self.arena, self.doorbells, gateway)
             for worker in self.arena.transforms.list_workers(gateway):
                 self._records[format_transform_role(worker)].due = 0.0
-        if not self.arena.config.in_place:
+        if not self.arena.config.is_in_process:
             self._records[COMBINER].due = 0.0
 
     def _handle_fork_server_exit(self) -> None:
@@ -710,13 +710,13 @@ class Supervisor:
     # -- supervision --------------------------------------------------------------------------------------------------
 
     def _watch(self) -> None:
-        """Kill hung processes, skip abandoned entries of members without a worker, and detect the first readiness."""
+        """Kill hung processes, skip abandoned entries of members without a cell, and detect the first readiness."""
         for pid in find_hung_processes(self.arena, self._records, started=self._started):
             kill(pid)
         hung_workers = find_hung_transform_workers(self.arena, self._records, self._program_servers)
         for pid in (*hung_workers, *self._list_orphaned_pids()):
             kill(pid)
-        if self.arena.config.in_place and not self._started and self.arena.transforms.has_loaded(0):
+        if self.arena.config.is_in_process and not self._started and self.arena.transforms.has_loaded(0):
             for cell in range(len(self.arena.config.cells)):  # the workers stand for them
                 self.arena.state[cell] = READY
         members = range(self.arena.geometry.members)

@@ -176,7 +176,7 @@ class Updater:
         """Find the members whose autotuning was postponed. Call this once all cells have loaded."""
         pairs = zip(self._arena.config.cells, self._arena.list_tuning_caches(0), strict=True)
         self._postponed = {cell.member for cell, cache in pairs if cache.is_postponed()}
-        delay = 0.0 if self.config.in_place else _TUNING_DELAY_SECONDS  # `throttle` protects in-process workers
+        delay = 0.0 if self.config.is_in_process else _TUNING_DELAY_SECONDS  # `throttle` protects in-process workers
         self._tuning_due = time.monotonic() + delay
         self._publish()
 
@@ -184,7 +184,7 @@ class Updater:
     def tuning_worker_set(self) -> int | None:
         """The set of transform workers that loads the postponed engines now, if one does."""
         pending = self._versions.pending
-        is_tuning = self._attempt is not None and self._attempt.version is None and bool(self.config.in_place)
+        is_tuning = self._attempt is not None and self._attempt.version is None and self.config.is_in_process
         return pending.worker_set if is_tuning and pending is not None else None
 
     def step(self) -> None:
@@ -208,7 +208,7 @@ class Updater:
                 self._fail(self._attempt, error)
         self._publish()
 
-    def handle_worker_exit(self, process: int, status: int) -> None:
+    def handle_prediction_exit(self, process: int, status: int) -> None:
         """Wait for the process's replacement to load the pending version again, unless that has crashed it before."""
         self._arena.versions.loaded[process] = 0
         attempt = self._attempt
@@ -268,13 +268,13 @@ class Updater:
         members = self._list_untuned()
         if not members or not self._is_tuning_due():
             return None
-        return _Attempt(None, self.config, InPlaceChange(loads=members, loads_transforms=bool(self.config.in_place)))
+        return _Attempt(None, self.config, InPlaceChange(loads=members, loads_transforms=self.config.is_in_process))
 
     def _is_tuning_due(self) -> bool:
         if self._arena.tuning is not Tuning.ON_DEMAND:
             return time.monotonic() >= self._tuning_due
         busy_seconds = int(self._arena.counters[:, BUSY_NANOSECONDS].sum()) / 1e9
-        if self.config.in_place:
+        if self.config.is_in_process:
             busy_seconds = sum(self._arena.transforms.cpu_nanoseconds) / 1e9
         return busy_seconds >= _ON_DEMAND_BUSY_SECONDS * len(self.config.devices)
 
@@ -354,7 +354,7 @@ class Updater:
         self._versions = replace(self._versions, pending=pending)
         has_new_samples = SAMPLES_KEY in attempt.models  # then the other cells check the models that they keep
         affected = _list_local_cells(expanded) if has_new_samples else list(cells)
-        if config.in_place:
+        if config.is_in_process:
             affected = []
         attempt.processes = frozenset(geometry.hosts[cell] for cell in affected)
         attempt.started_at = time.monotonic()
@@ -381,7 +381,7 @@ class Updater:
         versions = replace(self._versions, analysis=update.analysis if update else None, state=state)
         if replace(versions, sequence=table.sequence[0]) != table.read():
             table.publish(versions)
-            for doorbell in self._doorbells.workers:
+            for doorbell in self._doorbells.processes:
                 ring(doorbell)
 
     def _describe_tuning(self) -> tuple[str, ...] | None:

@@ -20,7 +20,7 @@ from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.capacity.sizes import GPU_CELL_BYTES
 from ensemble_runtime.config.rollouts.updates import check_in_place
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError, OutOfMemoryError
-from ensemble_runtime.server.workers.transform.gpu import bind_worker
+from ensemble_runtime.server.workers.gpu import bind_worker
 
 GIB = 2**30
 DIGESTS = {"predict": "a" * 64}

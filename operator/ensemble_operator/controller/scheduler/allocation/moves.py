@@ -57,12 +57,12 @@ class Mover:
         update with one spare device thus proceeds replica by replica: each takes the devices of the previous one.
         """
         request = state.request
-        in_place, surging = _split_changing_replicas(state)
+        replacing, surging = _split_changing_replicas(state)
         draining = self._list_draining_replicas(state)
-        leaving = draining | (request.moves.evicted & (state.kept | in_place))
-        surging -= in_place | leaving
-        updated = in_place - leaving if request.moves.surge else set()
-        slow = (request.moves.slow & state.kept) - leaving - in_place - surging
+        leaving = draining | (request.moves.evicted & (state.kept | replacing))
+        surging -= replacing | leaving
+        updated = replacing - leaving if request.moves.surge else set()
+        slow = (request.moves.slow & state.kept) - leaving - replacing - surging
         for index in (*sorted(leaving), *sorted(updated), *sorted(slow)):
             if len(surging) >= request.moves.max_surge:
                 return
@@ -71,7 +71,7 @@ class Mover:
             elif index in leaving:
                 placed, cause = self._place_required(state, index), "its pod is being evicted"
             elif index in updated:
-                placed, cause = self._place_update(state, index), "an update in place would interrupt it"
+                placed, cause = self._place_update(state, index), "an update on its own devices would interrupt it"
             else:
                 placed, cause = self._place_instead_of_slow(state, index), "it is much slower than its siblings"
             if placed is not None:
@@ -203,14 +203,14 @@ def _split_changing_replicas(state: EnsembleState) -> tuple[set[int], set[int]]:
 
     An unpinned pod needs no particular devices; see `rollout.surge`.
     """
-    in_place: set[int] = set()
+    replacing: set[int] = set()
     surging: set[int] = set()
     for index, digest, devices in state.request.holdings.ready_pods:
         placed = state.placed.get(index)
         if placed is not None and digest != placed.plan.digest:
             overlaps = {(d.node, d.name) for d in devices} & {(d.node, d.name) for d in placed.devices}
-            (in_place if overlaps and not is_unpinned(placed.devices) else surging).add(index)
-    return in_place, surging
+            (replacing if overlaps and not is_unpinned(placed.devices) else surging).add(index)
+    return replacing, surging
 
 
 def _list_dropped_cores(state: EnsembleState, index: int) -> list[Device]:

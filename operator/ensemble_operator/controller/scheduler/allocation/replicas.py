@@ -9,7 +9,7 @@ from functools import partial
 from ensemble_operator.controller.decision import Nomination, Shortfall
 from ensemble_operator.controller.scheduler.allocation.deferral import should_defer
 from ensemble_operator.controller.scheduler.allocation.growth import SlowDevicesError, place_for_gain
-from ensemble_operator.controller.scheduler.allocation.running import plan_in_place, plan_surge
+from ensemble_operator.controller.scheduler.allocation.running import plan_on_own_devices, plan_surge
 from ensemble_operator.controller.scheduler.allocation.snapshot import Snapshot
 from ensemble_operator.controller.scheduler.allocation.state import EnsembleState
 from ensemble_operator.controller.scheduler.allocation.unpinned import find_node_for_pending_pod
@@ -68,7 +68,7 @@ class ReplicaPlacer:
     def _keep(self, state: EnsembleState, index: int, held: Replica) -> bool:
         """Keep a replica on its nodes, or start its successor beside it. Return False if it cannot stay."""
         request = state.request
-        kept = plan_in_place(self._snapshot, state, index, held)
+        kept = plan_on_own_devices(self._snapshot, state, index, held)
         if kept is None:
             return False
         state.kept.add(index)
@@ -164,7 +164,7 @@ class ReplicaPlacer:
         if is_unscheduled(pending_devices):
             request = refund_pod_quota(request, pending_devices)
         solve = warm_started(request.holdings.replaced.get(index), self._snapshot.solve)
-        # A rollout does not wait again for a pool that has failed to scale up. It replaces the pods in place.
+        # A rollout does not wait again for a pool that has failed to scale up. It replaces the pods on their devices.
         is_surge = index in request.holdings.replaced
         failed_pools = self._snapshot.list_planned_nodes(request.avoided_nodes) if is_surge else frozenset()
         *preferred, anywhere = request.list_attempts(failed_pools)

@@ -68,7 +68,7 @@ def _can_stay(free: Ledger, request: DeviceRequest, device: Device, *, up_to_dat
     return not must_leave(node, constraints, chosen=up_to_date, running=running)
 
 
-def plan_in_place(snapshot: Snapshot, state: EnsembleState, index: int, held: Replica) -> ReplicaPlacement | None:
+def plan_on_own_devices(snapshot: Snapshot, state: EnsembleState, index: int, held: Replica) -> ReplicaPlacement | None:
     """Plan a replica on its current devices, adding free ones on the same nodes if needed, or return None.
 
     An up-to-date replica with all its devices keeps its plan even if a better one exists, to avoid a restart.
@@ -139,7 +139,7 @@ def _plan_on_share(snapshot: Snapshot, state: EnsembleState, index: int, held: R
 def plan_surge(
     snapshot: Snapshot, state: EnsembleState, index: int, held: Replica, kept: ReplicaPlacement
 ) -> ReplicaPlacement | None:
-    """Return a comparable plan on free devices, if changing the replica in place would interrupt it."""
+    """Return a comparable plan on free devices, if changing the replica on its own devices would interrupt it."""
     request = state.request
     if not request.moves.surge or index in request.holdings.starting or kept.running == held.running:
         return None

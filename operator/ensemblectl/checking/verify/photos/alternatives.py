@@ -3,6 +3,9 @@
 The ensemble is served without `Photo`, and gets the rows that `Photo` would make with other options. Only another
 normalization in the members' graphs needs another server. An alternative is dropped at the first photo that differs, so
 most cost one row.
+
+A saved function has its own preprocessing, and needs no search. This serves the manifests that `init` writes for bare
+model files.
 """
 
 from __future__ import annotations

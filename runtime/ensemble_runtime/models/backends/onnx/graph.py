@@ -1,6 +1,6 @@
 """Reads, rewrites and canonicalizes ONNX graphs.
 
-This module imports `onnx`, which workers avoid unless a model needs a rewrite.
+This module imports `onnx`, which a server avoids unless a model needs a rewrite.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Keeps the weights of a reference model in a file, while an engine computes its batches.
 
-ONNX Runtime copies and repacks a graph's initializers, but reads its inputs in place. The large weights therefore
+ONNX Runtime copies and repacks a graph's initializers, but never its inputs. The large weights therefore
 become inputs, which are views of an entry of the engine cache. Such a session opens in a fraction of the time. Its
 pages are shared by all processes, and the kernel may reclaim them. It computes more slowly than an ordinary session.
 """

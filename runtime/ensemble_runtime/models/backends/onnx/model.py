@@ -1,6 +1,6 @@
 """ONNX models running in ONNX Runtime.
 
-`backends.onnx.graph` is imported only where a model needs a rewrite, so that most workers never import `onnx`.
+`backends.onnx.graph` is imported only where a model needs a rewrite, so that most processes never import `onnx`.
 """
 
 from __future__ import annotations
@@ -367,7 +367,7 @@ def _load_session(
         options.add_session_config_entry("optimization.disable_specified_optimizers", _STANDBY_DISABLED_OPTIMIZER)
     if is_standby or _has_large_activations(given):
         options.enable_cpu_mem_arena = options.enable_mem_pattern = False
-    onnxruntime.set_seed(secrets.randbits(31))  # forked workers would otherwise draw the same dropout masks
+    onnxruntime.set_seed(secrets.randbits(31))  # forked processes would otherwise draw the same dropout masks
     failure = f"cannot be loaded by ONNX Runtime {onnxruntime.__version__}"
     with (
         classify_errors(failure, DeviceUnavailableError, ModelInvalidError),

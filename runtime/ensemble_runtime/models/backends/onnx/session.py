@@ -118,7 +118,7 @@ def has_fp16_weights(model: bytes | str) -> bool:
 
 
 def _may_have_fp16_weights(model: bytes | str) -> bool:
-    """Like `has_fp16_weights`, but allow false positives instead of importing `onnx`, which every worker would pay for.
+    """Like `has_fp16_weights`, but allow false positives instead of importing `onnx`, which takes time and memory.
 
     The child process makes the exact check in that case.
     """

@@ -311,7 +311,7 @@ def load_torch(
         raise ModelInvalidError(
             "`dropout`: the graph has no dropout operator; export the model with it, or remove this"
         )
-    torch.seed()  # forked workers would otherwise draw the same dropout masks
+    torch.seed()  # forked processes would otherwise draw the same dropout masks
     dtypes, needs_autograd = weight_dtypes(module), uses_autograd(module)
     if member.precision.full and torch.float64 in dtypes:
         signature = replace(signature, is_float64=input_dtype(module) is torch.float64)

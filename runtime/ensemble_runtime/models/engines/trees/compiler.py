@@ -1,7 +1,7 @@
 """Compiles the tree kernel once for each installation, and loads it. Images run this module when they are built.
 
 numba adds over 100 MiB to a process, and takes seconds to import and to compile. It therefore runs in a child process,
-and workers load the object code with llvmlite alone. The code of every instruction set is stored, and each worker
+and a server loads the object code with llvmlite alone. The code of every instruction set is stored, and each process
 selects the best one that its CPU has, so an image need not be built on the kind of node that runs it.
 
 The code is kept where numba keeps its own: in `__pycache__`, or else in the user's cache folder. It is not kept in the
@@ -118,7 +118,7 @@ def read_or_compile(folders: list[Path]) -> bytes:
     if code := _read_code(paths):
         return code
     with _SOURCE.open("rb") as lock:
-        # Workers start together, and only the first one is to compile.
+        # Processes start together, and only the first one is to compile.
         with suppress(OSError):  # some network filesystems have no such locks
             fcntl.flock(lock, fcntl.LOCK_EX)
         if code := _read_code(paths):

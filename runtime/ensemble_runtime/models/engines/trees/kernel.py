@@ -36,7 +36,7 @@ Pointer = Any
 _Function = TypeVar("_Function")
 
 _LATER_STEPS = 2
-# `simd` has the same constants. It cannot import them, because workers do not import numba.
+# `simd` has the same constants. It cannot import them, because processes do not import numba.
 _BLOCK_ROWS = 64
 _GROUP_TREES = 4
 _SPLIT_FIELDS = 4

@@ -118,10 +118,10 @@ def _find_views(graph: Graph, prelude: set[str]) -> tuple[dict[str, View], set[s
     view_operators: set[str] = set()
     for operator in graph.operators:
         found = {} if operator.name in prelude else _operator_views(graph, graph.nodes[operator.name], operator, views)
-        in_place = operator.op_type != "Concat" or all(
+        needs_no_copy = operator.op_type != "Concat" or all(
             graph.producers.get(part) not in {None, *prelude} for part in found
         )
-        if found and in_place:
+        if found and needs_no_copy:
             views |= found
             view_operators.add(operator.name)
     return views, view_operators

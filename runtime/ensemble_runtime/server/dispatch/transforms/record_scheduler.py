@@ -81,7 +81,7 @@ class RecordScheduler(TaskScheduler):
         config = arena.config
         options = find_functions_options(config)
         self._has_predict = options is not None and options.predict
-        self._has_cells = not config.in_place
+        self._has_cells = not config.is_in_process
         self._compares_rows = True
         self._has_small_records = can_group_records(config)
         self._unknown_categories = arena.gateway_tables.unknown_categories

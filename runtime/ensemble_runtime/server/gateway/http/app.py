@@ -11,6 +11,7 @@ from typing import Any
 import orjson
 from aiohttp import ClientError, web
 
+from ensemble_runtime.server.cells.remote.wire import SHARD_INFER_PATH
 from ensemble_runtime.server.gateway.body import INLINE_BYTES
 from ensemble_runtime.server.gateway.errors import (
     FailureReason,
@@ -44,7 +45,6 @@ from ensemble_runtime.server.gateway.telemetry.prometheus import CONTENT_TYPE, r
 from ensemble_runtime.server.gateway.ui.assets import SCRIPT_ROUTE, load_page, load_scripts
 from ensemble_runtime.server.gateway.ui.form import MAX_FILE_BYTES, describe_record, read_first_record, read_first_row
 from ensemble_runtime.server.gateway.ui.status import build_status
-from ensemble_runtime.server.workers.remote.wire import SHARD_INFER_PATH
 
 _PUBLIC_ROUTES = frozenset(
     (
@@ -215,7 +215,7 @@ class Endpoints:
         return _json_response(document, status)
 
     async def ready(self, request: web.Request) -> web.Response:
-        """Report readiness: 200 if every member has a worker, otherwise 503 with the reason."""
+        """Report readiness: 200 if every member has a cell, otherwise 503 with the reason."""
         status, document = metadata.describe_readiness(self._service.pipeline.health())
         return _json_response(document, status)
 

@@ -5,6 +5,9 @@ copies are `is_background`, so no response, request metric or prediction log inc
 
 Without batched transforms, each item is a request of its own, so that both versions give the members the same rows.
 Such a request mostly waits in queues, so several of them run at once, as a round.
+
+The budget, the pauses and the comparison are those of `gateway.analysis`. Only the copying differs, because an item is
+a file or a record in the gateway's own memory, and its rows in the arena differ between the versions.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ A sampled request takes these steps:
 4. The event loop appends the samples to the buffer, from which `PredictionLogger` writes them.
 
 The backlog holds `serving.maxBodyMib`, or one request of any size. Only the event loop changes it and the counters.
+
+The sampling and the files are those of `prediction_log`. Only these steps are separate, because a row is small enough
+for the event loop to copy, and an item may be a scan.
 """
 
 from __future__ import annotations
@@ -186,7 +189,7 @@ class ItemLogger(PredictionLogger):
         items.keeps_records = True
         row_outputs = _RowOutputs(self._config, self._capacity)
         if self._keeps_outputs:
-            items.on_predicted = None if self._config.in_place else row_outputs.watch
+            items.on_predicted = None if self._config.is_in_process else row_outputs.watch
             options = replace(options, individually=True)
 
         def on_outcome(outcome: InferenceOutcome) -> None:
@@ -278,7 +281,7 @@ class ItemLogger(PredictionLogger):
             return {name: values[rows] for name, values in batch.items()}
 
         config = self._config
-        if not (self._keeps_outputs and config.in_place):
+        if not (self._keeps_outputs and config.is_in_process):
             return _fill_columns(self._results, view_results(select(result.outputs)))
         sources = [result.outputs, *(result.member_outputs[member.name] for member in config.members)]
         return [outputs[spec.name] for outputs in map(select, sources) for spec in config.outputs]

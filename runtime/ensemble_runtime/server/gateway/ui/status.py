@@ -44,7 +44,7 @@ def build_status(service: InferenceService, health: Health) -> dict[str, Any]:
         "cells": list(map(_describe_cell, health.cells)),
         "calls": health.calls,
         "is_app": serves_app(config),
-        "calls_in_process": bool(config.in_place and functions and functions.predict),
+        "calls_in_process": bool(config.is_in_process and functions and functions.predict),
         "transform_workers": list(map(asdict, health.transform_workers)),
         "troubles": list(map(_describe_error, service.recent_errors.latest())),
     }

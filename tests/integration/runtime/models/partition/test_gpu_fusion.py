@@ -18,10 +18,10 @@ from ensemble_runtime.models.engines.cuda import fused as module
 from ensemble_runtime.models.engines.cuda import torch_graphs
 from ensemble_runtime.models.engines.cuda.fused import ConcurrentExecutor
 from ensemble_runtime.models.engines.cuda.streams import padded_sizes
+from ensemble_runtime.server.cells.instances import GpuInstance
+from ensemble_runtime.server.cells.prediction_process import create_instance
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.doorbells import Doorbells
-from ensemble_runtime.server.workers.instances import GpuInstance
-from ensemble_runtime.server.workers.prediction_process import create_instance
 from support.gpu.deferred_torch import CORE, DeferredTorchStream
 from support.gpu.fake_gpu import DEVICE, AbsentGpu
 from support.gpu.member_checks import (

@@ -53,7 +53,7 @@ def test_lost_context_restarts_process_and_fails_one_request(
     answer, health = run(config, "lose_the_context")
     assert answer.startswith(f"died or hung on this request ({ASSERT}")
     assert "device-side assert triggered" in answer
-    assert health.startswith(f"no worker is ready for fragile ({ASSERT}")
+    assert health.startswith(f"no cell is ready for fragile ({ASSERT}")
 
 
 async def lack_memory(client: Any) -> str:

@@ -169,7 +169,7 @@ async def health_during_crashes(client: Any, gate: Path) -> None:
     await keep_down(client, "alone", gate)
     health = client.batcher.health()
     assert not health.ready
-    assert health.reason == "no worker is ready for alone"
+    assert health.reason == "no cell is ready for alone"
     assert {cell.member: cell.state for cell in health.cells}["parallel"] == "Ready"
     late = asyncio.create_task(client.ask_and_check(3))
     await client.until(lambda: client.batcher.health().queue_rows["alone"] == 3)

@@ -126,7 +126,7 @@ async def overwritten(client: Any, role: str, file: Path, right: bytes, other: b
     assert not health.ready
     assert all(hashlib.sha256(content).hexdigest() in health.reason for content in (right, other))
     if role != "combiner":
-        assert health.reason.startswith(f"no worker is ready for {role} (model {file}: ")
+        assert health.reason.startswith(f"no cell is ready for {role} (model {file}: ")
         late = await client.advance_after("shifted", 2, client.ask(values, timeout=1))
         assert list(late.outcome.missing) == [role]
     await client.until(lambda: not client.batcher.health().live)

@@ -99,7 +99,7 @@ def test_member_runs_on_the_less_busy_device(
     seconds = {"a": 0.004, "b": 0.004, "c": 0.02}
     serving = {"hosting": hosting, "queueRows": 1024, **PATIENT}
     # After this timeout, a waiter takes the device out of turn, in case the process that should wake it has died.
-    constants = {"ensemble_runtime.server.workers.device_turns._TIMEOUT": 3600.0}
+    constants = {"ensemble_runtime.server.cells.device_turns._TIMEOUT": 3600.0}
     run(simulated(["a", "b", "c"], cells, seconds, serving=serving), "compete_for_busy_device", constants=constants)
 
 

@@ -90,7 +90,7 @@ def test_not_ready_while_member_has_no_worker(serve: Serve, config: dict[str, An
     assert server.ready()[0]
     with suspended(server.pid("forge")):  # which would fork the replacement
         _kill(server.pid("m0@cpu"))
-        server.wait_until_unready("no worker is ready for m0")
+        server.wait_until_unready("no cell is ready for m0")
     server.until(lambda: server.ready()[0])
     assert server.infer(np.ones((1, 4), "f4")).shape == (1, 3)
 

@@ -143,7 +143,7 @@ def test_shared_gpu_process_restarts_after_kill(serve: Serve, ensemble: Any, che
     check(server)
     (pid,) = processes(server)
     os.kill(pid, signal.SIGKILL)
-    server.wait_until_unready("no worker is ready for m0, m1")
+    server.wait_until_unready("no cell is ready for m0, m1")
     server.until(lambda: server.ready()[0])
     check(server)
     assert processes(server) != {pid}
@@ -164,7 +164,7 @@ def test_lost_context_restarts_process_without_failing_request(
     fault.touch()
     with ThreadPoolExecutor(1) as pool:
         request = pool.submit(check, server)
-        server.wait_until_unready("no worker is ready for m0, m1")
+        server.wait_until_unready("no cell is ready for m0, m1")
         request.result()
     assert server.ready()[0] and not fault.exists()
     assert processes(server).isdisjoint(before)

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_runtime.programs.transforms.http_requests import HttpRequest
-from ensemble_runtime.server.workers.transform.apps.responses import ResponseFramer, format_status
+from ensemble_runtime.server.workers.apps.responses import ResponseFramer, format_status
 
 ADDRESS = ("127.0.0.1", 1)
 

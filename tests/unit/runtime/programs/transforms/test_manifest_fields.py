@@ -111,7 +111,7 @@ def test_a_server_imports_the_stage_only_if_it_has_transforms() -> None:
     modules = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout.split()
     prefixes = (
         "ensemble_runtime.server.dispatch.transforms",
-        "ensemble_runtime.server.workers.transform",
+        "ensemble_runtime.server.workers",
         "ensemble_runtime.programs.transforms",
     )
     assert [module for module in modules if module.startswith(prefixes)] == []

@@ -19,6 +19,7 @@ from hypothesis import settings
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.capacity.sharding import expand_config
+from ensemble_runtime.server.cells.remote.process import ConnectionConsumer, report_together
 from ensemble_runtime.server.combiner import Combiner, CombinerLock, InlineCombiner
 from ensemble_runtime.server.dispatch.batching import Batcher
 from ensemble_runtime.server.dispatch.cascade import arithmetic
@@ -28,7 +29,6 @@ from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.codes import ARRIVED, CANCELLED, CODE, RAISED, READY, ROW_COUNT, SKIPPED, SLOT
 from ensemble_runtime.server.shm.doorbells import Doorbells, ring
 from ensemble_runtime.server.shm.member_queue import QueueConsumer
-from ensemble_runtime.server.workers.remote.process import ConnectionConsumer, report_together
 from support.stepped_pipeline import SteppedLoop, arena_of, make_config
 
 MEMBERS = ["a", "b", "c"]

@@ -13,7 +13,7 @@ from ensemble_runtime.server.dispatch.transforms.record_scheduler import RecordS
 from ensemble_runtime.server.dispatch.transforms.tasks import WorkerConnection
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.transform_channel import Answered, Dropped, Opened, encode_frame
-from ensemble_runtime.server.workers.transform.record_runner import Pace
+from ensemble_runtime.server.workers.record_runner import Pace
 
 CLIENTS = 8
 

@@ -7,8 +7,8 @@ import json
 import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
+from ensemble_runtime.server.cells.remote.wire import ShardCodec
 from ensemble_runtime.server.gateway.response import copy_tensor
-from ensemble_runtime.server.workers.remote.wire import ShardCodec
 
 
 def test_head_accepts_an_empty_output_of_a_shard():

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from ensemble_runtime.server.cells.remote.wire import SHARD_INFER_PATH
 from ensemble_runtime.server.gateway.http.headers import HeaderParser
-from ensemble_runtime.server.workers.remote.wire import SHARD_INFER_PATH
 
 PARSER = HeaderParser((SHARD_INFER_PATH,), 1000, b"Bearer word")
 

@@ -19,7 +19,7 @@ from support.stepped_pipeline import make_config
 
 @pytest.fixture(params=["semaphore", "descriptor"])
 def doorbell(request: pytest.FixtureRequest) -> Doorbell:
-    return Doorbells.create(1, polling={0} if request.param == "descriptor" else ()).workers[0]
+    return Doorbells.create(1, polling={0} if request.param == "descriptor" else ()).processes[0]
 
 
 def test_process_keeps_only_descriptors_it_uses() -> None:
@@ -27,8 +27,8 @@ def test_process_keeps_only_descriptors_it_uses() -> None:
     kept = doorbells.only({1, 2})
     with pytest.raises(OSError, match="Bad file descriptor"):
         os.fstat(doorbells.descriptor(0))
-    assert kept.workers == (-1, *doorbells.workers[1:])
-    for doorbell in (*kept.workers[1:], *kept.turns, kept.combiner, *kept.gateways):
+    assert kept.processes == (-1, *doorbells.processes[1:])
+    for doorbell in (*kept.processes[1:], *kept.turns, kept.combiner, *kept.gateways):
         ring(doorbell)
         wait_for_ring(doorbell)
 
@@ -39,14 +39,14 @@ def test_synchronous_workers_need_no_descriptor() -> None:
     opened = _descriptors() - before
     many = Doorbells.create(500)
     assert _descriptors() - before == 2 * opened
-    assert len(few.workers) < len(many.workers)
+    assert len(few.processes) < len(many.processes)
 
 
 @pytest.mark.parametrize(("quota", "spins"), [(0.5, False), (2.9, False), (3, True), (math.inf, True)])
 def test_processes_spin_only_if_the_quota_has_a_core_for_each(quota, spins, monkeypatch) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(96)))
     monkeypatch.setattr(resources, "core_quota", lambda: quota)
-    assert Doorbells.create(workers=1, gateways=1).spins is spins
+    assert Doorbells.create(processes=1, gateways=1).spins is spins
 
 
 def test_siblings_share_a_member() -> None:

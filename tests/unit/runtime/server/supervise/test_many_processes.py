@@ -9,12 +9,12 @@ from collections.abc import Callable
 import pytest
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.server.dispatch.sending import WorkerNotifier
+from ensemble_runtime.server.cells.device_turns import DeviceLock
+from ensemble_runtime.server.dispatch.sending import ProcessNotifier
 from ensemble_runtime.server.shm.arena import Arena
 from ensemble_runtime.server.shm.doorbells import Doorbells
 from ensemble_runtime.server.supervise.listeners import Listeners
 from ensemble_runtime.server.supervise.supervisor import Supervisor
-from ensemble_runtime.server.workers.device_turns import DeviceLock
 from support.stepped_pipeline import arena_of, make_config
 
 
@@ -61,7 +61,7 @@ def steps(do: Callable[[], object]) -> int:
 @pytest.mark.parametrize(
     "part",
     [
-        WorkerNotifier,
+        ProcessNotifier,
         lambda arena, doorbells: DeviceLock(arena, doorbells, 0, 0),
     ],
     ids=["gateway", "turns"],

@@ -274,9 +274,9 @@ class Pipeline(RuleBasedStateMachine):
         if not self.alive[cell] or self.in_flight[cell] is not None:
             return
         if not self.awake[cell]:
-            if not rung(self.doorbells.workers[cell]):
+            if not rung(self.doorbells.processes[cell]):
                 return
-            wait_for_ring(self.doorbells.workers[cell])
+            wait_for_ring(self.doorbells.processes[cell])
             self.awake[cell] = True
         try:
             self.in_flight[cell] = self.cells[cell].take(die_before_write)

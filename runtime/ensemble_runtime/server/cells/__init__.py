@@ -1,0 +1,1 @@
+"""Prediction processes, which take batches from the members' queues and run the models."""
