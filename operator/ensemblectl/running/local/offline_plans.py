@@ -83,7 +83,7 @@ def plan_single_records(manifest: Manifest, profiles: Sequence[Path], rows: int)
         prepared = prepare_planning(manifest, profiles, quick=True, has_few_rows=rows <= _LARGE_BATCH, shows_plan=False)
         if prepared.is_nominal:
             tuning = Tuning.ON_DEMAND if rows <= _LARGE_BATCH else Tuning.WHILE_SERVING
-            return OfflinePlan(prepared, _solve(prepared), tuning)
+            return OfflinePlan(prepared, build_nominal_plan(prepared.problem), tuning)
     return plan_known_job(manifest, profiles, rows)
 
 
