@@ -9,6 +9,7 @@ import time
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import filterfalse
 
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.kube.cache import ObjectCache
@@ -27,6 +28,7 @@ from ensemble_operator.controller.kube.writer import ObjectWriter
 from ensemble_operator.controller.rollout.diff import Changes, ChildKey, ObservedObjects
 from ensemble_operator.controller.rollout.strategy import DeletionBudget, select_removals
 from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.node_selection import is_pinned_to_node
 from ensemble_operator.manifests.objects import Object, make_config_map_name
 
 logger = logging.getLogger(__name__)
@@ -109,7 +111,10 @@ class ChangeApplier:
         children = [body for body in changes.apply if body["kind"] != PODS.kind]
         await asyncio.gather(*(self._set_in_service(batch, name, is_selected=True) for name in changes.traffic.add))
         await asyncio.gather(*(self._apply_child(batch, body) for body in children))
-        await asyncio.gather(*(self._create_pod(batch, body) for body in pods))
+        # kube-scheduler takes pods in the order of their arrival. One that awaits a pool fits any node of that pool,
+        # so it would otherwise take the node of a pinned sibling, for which no autoscaler adds another.
+        for group in (filter(is_pinned_to_node, pods), filterfalse(is_pinned_to_node, pods)):
+            await asyncio.gather(*(self._create_pod(batch, body) for body in group))
         await asyncio.gather(*(self._annotate_pod(batch, name) for name in changes.update.annotations))
 
     async def _remove_capacity(self, batch: _Batch, budget: DeletionBudget) -> None:

@@ -62,6 +62,13 @@ def build_node_selection(
     return fields
 
 
+def is_pinned_to_node(pod: Object) -> bool:
+    """Return whether a pod's affinity names its node."""
+    affinity = pod["spec"].get("affinity", {}).get("nodeAffinity", {})
+    terms = affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {}).get("nodeSelectorTerms", ())
+    return any("matchFields" in term for term in terms)
+
+
 def list_selecting_labels(devices: Sequence[Device], placement: Placement) -> set[str]:
     """Return the node labels by which `build_node_selection` may have restricted a pod with these devices."""
     keys = {*GPU_TYPE_LABELS, *_GPU_SHARING_LABELS, "kubernetes.io/os", "kubernetes.io/arch"}
