@@ -3,9 +3,11 @@
 import asyncio
 import random
 import time
+from types import SimpleNamespace
 
 import pytest
 
+from ensemble_operator.api.placement import Placement
 from ensemble_operator.controller import applier
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.client import KubeError
@@ -22,9 +24,13 @@ from ensemble_operator.controller.kube.resources import (
 )
 from ensemble_operator.controller.metrics import Metrics
 from ensemble_operator.controller.reconciler import Reconciler
+from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.controller.status.events import format_now
+from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.node_selection import build_node_selection
+from ensemble_runtime.config import DeviceKind
 from support.memory_cluster import Cluster, InProcessScheduler
 from support.sample_objects import ensemble, node, profile
 
@@ -234,3 +240,25 @@ def test_config_map_that_was_recreated_with_other_data_is_replaced():
         assert bed.objects[key]["metadata"]["annotations"][DIGEST] == original["metadata"]["annotations"][DIGEST]
 
     asyncio.run(scenario())
+
+
+def test_pinned_pod_exists_before_its_sibling_that_awaits_a_pool():
+    """kube-scheduler would otherwise bind the sibling to the pinned pod's node, which is in that pool."""
+    events = []
+
+    async def create(body):
+        events.append(f"sending {body['metadata']['name']}")
+        await asyncio.sleep(0)
+        events.append(f"created {body['metadata']['name']}")
+
+    def build_pod(name, awaits):
+        device = Device("gpu0", "a100-1", DeviceKind.GPU, "a100", 2**30, awaits=awaits)
+        spec = build_node_selection("a100-1", [device], Placement(), ["linux/amd64"])
+        return {"kind": "Pod", "metadata": {"name": name, "labels": {labels.CONFIG: "0"}}, "spec": spec}
+
+    changes = Changes(apply=(build_pod("awaiting", (("pool", "a100"),)), build_pod("pinned", ())))
+    writes = applier.ChangeApplier(SimpleNamespace(apply=create), ObjectCache(), lambda: None, lambda: None)
+    record = SimpleNamespace(uid="uid", name="digits")
+    asyncio.run(writes.apply(record, ObservedObjects({}, {}), changes, None, {}))
+
+    assert events == ["sending pinned", "created pinned", "sending awaiting", "created awaiting"]
