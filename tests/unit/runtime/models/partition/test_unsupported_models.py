@@ -258,9 +258,9 @@ def test_failing_partition_falls_back_to_whole_model(
 
 def test_different_splits_of_one_tensor_have_distinct_names(small_stack: Graph) -> None:
     rewriter = GraphRewriter(small_stack)
-    halves, thirds = rewriter.cut("x", 1, (0, 8, 16)), rewriter.cut("x", 1, (0, 6, 16))
+    halves, thirds = rewriter.split_tensor("x", 1, (0, 8, 16)), rewriter.split_tensor("x", 1, (0, 6, 16))
     assert not set(halves.names) & set(thirds.names)
-    assert rewriter.cut("x", 1, (0, 6, 16)) == thirds and rewriter.cut("x", 1, (0, 8, 16)) == halves
+    assert rewriter.split_tensor("x", 1, (0, 6, 16)) == thirds and rewriter.split_tensor("x", 1, (0, 8, 16)) == halves
     assert len(rewriter.nodes) == 2
 
 

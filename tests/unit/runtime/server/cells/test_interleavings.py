@@ -146,15 +146,15 @@ class FakeDoorbell:
 def start_workers(arena: Arena, doorbells: Doorbells, scheduler: Scheduler) -> ProcessNotifier:
     """Start a task for each prediction process; return the gateway's notifier."""
     processes = range(len(arena.geometry.processes))
-    runners, turns = (tuple(FakeDoorbell(scheduler) for _ in processes) for _ in range(2))
-    doorbells = replace(doorbells, runners=runners, turns=turns, spins=False)
+    rings, turns = (tuple(FakeDoorbell(scheduler) for _ in processes) for _ in range(2))
+    doorbells = replace(doorbells, processes=rings, turns=turns, spins=False)
     instance = SimpleNamespace(compute_function=lambda _: lambda *_, **__: scheduler.switch(), model=lambda _: None)
     for process, (cell,) in enumerate(arena.geometry.processes):
         cells = [runner.CellRunner(arena, cell, doorbells, instance)]
         cells[0].mark_ready()
 
         def main(process: int = process, cells: Any = cells) -> None:
-            prediction_process._serve_sequentially(arena, process, runners[process], cells, spins=False)
+            prediction_process._serve_sequentially(arena, process, rings[process], cells, spins=False)
 
         scheduler.tasks.append(Task(scheduler, main))
     return ProcessNotifier(arena, doorbells)
