@@ -188,9 +188,12 @@ def select_next_runner(runners: Sequence[OverlappingRunner], in_flight: int, lim
 
     A request that may have crashed a process runs alone, so that it cannot fail others.
     """
-    if suspects := [runner for runner in runners if runner.has_retry()]:
+    suspects = [runner for runner in runners if runner.has_retry()]
+    if suspects:
         return suspects[0] if in_flight == 0 else None
-    ready = [runner for runner in runners if runner.can_begin()] if in_flight < limit else []
+    if in_flight >= limit:
+        return None
+    ready = [runner for runner in runners if runner.can_begin()]
     return max(ready, key=CellRunner.waiting_rows, default=None)
 
 

@@ -440,7 +440,8 @@ class CellRunner:
 def wait_for_work(doorbell: Doorbell, runners: Sequence[CellRunner]) -> None:
     """Sleep until there may be work for one of these cells."""
     # Read the backoffs before the queues: one that expires in between would hide its queue and set no timeout either.
-    backoffs = [seconds for runner in runners if (seconds := runner.backoff_remaining())]
+    remaining = [runner.backoff_remaining() for runner in runners]
+    backoffs = [seconds for seconds in remaining if seconds]
     if any(runner.waiting() for runner in runners):
         return
     for runner in runners:
