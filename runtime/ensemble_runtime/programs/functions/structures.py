@@ -134,6 +134,12 @@ def flatten_output(
     return flattener.flatten(output), flattener.leaves
 
 
+def list_output_arrays(output: object) -> list[Array]:
+    """Return the arrays of a model's output as NumPy. They may share its memory."""
+    _, leaves = flatten_output(output)
+    return list(map(to_array, leaves))
+
+
 @dataclasses.dataclass
 class _Flattener:
     is_output: bool

@@ -3,12 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
+from typing import NamedTuple
 
 from ensemble_runtime.checks.outputs import relative_difference
 from ensemble_runtime.checks.results import decode_texts
 from ensemble_runtime.checks.tolerances import COMPILED_HALF, FP32
-from ensemble_runtime.programs.transforms.base import Tensors
+from ensemble_runtime.programs.functions.structures import list_output_arrays
+from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemble_runtime.programs.transforms.worker_interface import CallSample, MemberCall, Members, Place, are_equal_rows
+
+
+class SampledArrays(NamedTuple):
+    """The arrays of one call's output, from the model's own method and from the earlier call."""
+
+    member: str
+    own: list[Array]
+    known: list[Array]
+
+
+def _copy_arrays(output: object) -> list[Array]:
+    """The program may go on to change an output in place."""
+    return [values.copy() for values in list_output_arrays(output)]
 
 
 class OwnMethods(Members):
@@ -41,7 +56,7 @@ class KnownOutputs(Members):
         """
         self.known_calls: list[MemberCall] = []
         self.unknown_calls: list[MemberCall] = []
-        self.samples: list[CallSample] = []
+        self.samples: list[SampledArrays] = []
         self.has_original_calls = False
         self._calls = list(calls)
         self._tolerance = (COMPILED_HALF if is_reduced_precision else FP32).relative
@@ -53,7 +68,7 @@ class KnownOutputs(Members):
 
     def record_sample(self, sample: CallSample) -> bool:
         """See `Members.record_sample`."""
-        self.samples.append(sample)
+        self.samples.append(SampledArrays(sample.member, _copy_arrays(sample.expected), _copy_arrays(sample.actual)))
         return True
 
     def count_original_call(self) -> None:

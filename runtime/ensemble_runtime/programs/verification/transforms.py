@@ -112,7 +112,7 @@ class TransformCheck:
         if has_rounding and self._result_tolerance is tolerances.POSTPROCESSING:
             self._result_tolerance = tolerances.FP32
         for sample in members.samples:
-            for position, (own, stored) in enumerate(zip(sample.expected, sample.actual, strict=False)):
+            for position, (own, stored) in enumerate(zip(sample.own, sample.known, strict=False)):
                 paired = self._own_outputs.setdefault((sample.member, position), PairedValues(sample.member))
                 paired.add(record, stored, own)
 

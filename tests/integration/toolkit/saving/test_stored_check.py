@@ -75,12 +75,12 @@ def verify(manifest, *options):
     return getattr(result.exception, "exit_code", result.exit_code), json.loads(result.stdout)
 
 
-def check_as_a_worker(manifest):
+def check_as_a_worker(manifest, **options):
     """Run the check of a transform worker in this process."""
     spec = read_manifest(manifest).ensemble.spec
     files = fetch_transform_files(spec, manifest.parent)
     files[SAMPLES_KEY] = fetch(spec.verification.source, manifest.parent)
-    check_transforms(load_chain(spec, files), spec, files)
+    check_transforms(load_chain(spec, files), spec, files, **options)
 
 
 @pytest.fixture(scope="module")
@@ -108,6 +108,31 @@ def test_member_that_differs_is_named(masks, monkeypatch):
     assert (code, report["result"]) == (VerificationError.exit_code, "mismatch")
     assert [step["step"] for step in report["steps"]] == ["member 'net'"]
     assert report["saved"][0]["isMismatch"]
+
+
+def test_own_method_is_compared_before_the_program_changes_its_output(tmp_path, monkeypatch):
+    import torch
+
+    class Heads(torch.nn.Linear):
+        def forward(self, rows):
+            scores = super().forward(rows)
+            return {"scores": scores, "doubled": 2 * scores + read_error("MEMBER")}
+
+    torch.manual_seed(0)
+    model = Heads(400, 3).eval()
+
+    @torch.no_grad()
+    def predict(record):
+        outputs = model(torch.tensor(record["scan"][None], dtype=torch.float32))
+        outputs["scores"] += outputs["doubled"]
+        return outputs["scores"][0].tolist()
+
+    report = ensemblectl.save(tmp_path / "heads", {"net": model}, predict=predict, data=SCANS, verify=False)
+
+    check_as_a_worker(report.manifest, runs_own_methods=True)
+    monkeypatch.setenv("ERROR_OF_MEMBER", "1")
+    with pytest.raises(VerificationError, match=r"^model 'net' does not match"):
+        check_as_a_worker(report.manifest, runs_own_methods=True)
 
 
 def test_rounding_that_changes_a_mask_as_text_is_counted_and_stops_no_replica(masks, monkeypatch):
