@@ -250,14 +250,16 @@ def test_score_plan_and_profile(results, tmp_path):
 def test_web_ui_and_bench_take_the_users_data(blended, tmp_path):
     """The examples are synthetic, and this encoder rejects a category that it does not know."""
     with serve(blended) as (url, _), Browser(find_chromium(), tmp_path) as browser:
-        assert "--data" in invoke("bench", url, "--seconds", 0.5, code=76).output
-        invoke("bench", url, "--seconds", 0.5, "--data", "new.csv")
         browser.open(f"{url}/")
         browser.shows("✓ ready")
         browser.choose("#file", Path("new.csv").resolve())
         browser.shows("Loaded the first row")
         browser.run("document.querySelector('button.main').click()")
         assert "verdict" in browser.shows("Response time", where="#answer")
+
+        # These come last, because the page reports failed and canceled requests for a minute.
+        assert "--data" in invoke("bench", url, "--seconds", 0.5, code=76).output
+        invoke("bench", url, "--seconds", 0.5, "--data", "new.csv")
 
 
 @pytest.mark.slow

@@ -26,7 +26,6 @@ from ensemblectl.saving.checking import remedies
 from ensemblectl.saving.checking.check import ServerCheck
 from ensemblectl.saving.errors import SaveError
 from ensemblectl.saving.packing import wheels
-from ensemblectl.saving.packing.installed import list_image_packages
 from ensemblectl.util.manifests.files import read_manifest
 from support.saving import read_spec
 
@@ -123,7 +122,8 @@ def test_optional_imports_of_pandas_are_not_pinned_but_a_library_that_it_calls_i
 
     data = pd.DataFrame({"x": [0.5, 1.5, 2.5]})
     report = ensemblectl.save(tmp_path / "saved", {"m": (np.negative, smooth)}, data=data, batched=True)
-    assert {"pandas", "scipy"} <= list_pinned(report) <= list_image_packages("onnx") - {"pyarrow"}
+    # pandas keeps the names of columns in PyArrow. SciPy imports all of NumPy, and so charset-normalizer if it exists.
+    assert list_pinned(report) - {"charset-normalizer"} == {"pandas", "pyarrow", "scipy"}
 
 
 @pytest.mark.slow

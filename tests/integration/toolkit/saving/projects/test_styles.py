@@ -219,7 +219,7 @@ def test_script_with_arguments_takes_photos_and_weights_from_torch_hub(tmp_path)
     report = project.save(folder, *options, predict="tools/classify.py:predict", data=tmp_path / "photos")
     shutil.rmtree(tmp_path / "work")
 
-    assert list_members(folder) == ["folds-0", "folds-1"]
+    assert list_members(folder) == ["folds-0", "folds-1", "extra"]  # a GPU needs no export of `extra`
     assert "extra: runs as it is" in report
     assert "spare: runs as it is, because --member does not name it" in report
     assert "the function gets its path as a string" in report
