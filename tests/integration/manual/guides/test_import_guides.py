@@ -92,11 +92,12 @@ def test_yolo(reader: Reader, tmp_path: Path) -> None:
 def test_training_versions(reader: Reader) -> None:
     (reader.folder / "train.py").write_text(TRAIN_FOREST)
     reader.run(f"{provide_older_sklearn()} train.py")
+    page = Page("docs/lifecycle/import/training-versions.md")
 
-    outputs = reader.follow(Page("docs/lifecycle/import/training-versions.md"))
+    reader.type(page.find("ensemblectl init"), keep=r"(?s)using the training environment.*")
 
     assert "scikit-learn==1.5.2" in (reader.folder / "ensemble.yaml").read_text()
-    assert "1 of 1" in find_output(outputs, "verify")
+    assert "1 of 1" in reader.type(page.find("ensemblectl verify"))
 
 
 @pytest.mark.slow
