@@ -23,7 +23,6 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.models.engines.guard import EngineGuard
 from ensemble_runtime.models.engines.tuning_cache import TuningCache
 from ensemble_runtime.programs.functions.layout import EnsembleLayout
-from ensemble_runtime.programs.functions.structures import list_output_arrays
 from ensemble_runtime.programs.functions.tensors.domains import declare_domains
 from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemble_runtime.programs.transforms.worker_interface import CallSample, Members, Place
@@ -109,8 +108,8 @@ class MemberGuards:
     def compare(self, sample: CallSample) -> bool:
         """Return whether a member has returned the own method's output, and switch it off if not."""
         guard = self._guards[sample.member]
-        expected = list_output_arrays(sample.expected)
-        actual = list_output_arrays(sample.actual)
+        expected = sample.list_arrays(sample.expected)
+        actual = sample.list_arrays(sample.actual)
         has_same_structure = len(expected) == len(actual)
         if has_same_structure:
             guard.compare(expected, actual, time.perf_counter())

@@ -20,7 +20,7 @@ import orjson
 from ensemble_runtime.config.call_outcomes import UNFIT, CallOutcome
 from ensemble_runtime.config.transforms.functions import FunctionsOptions
 from ensemble_runtime.config.transforms.spec import Transformable
-from ensemble_runtime.programs.transforms.base import InvalidItemError, Tensors, Transform, TransformError
+from ensemble_runtime.programs.transforms.base import Array, InvalidItemError, Tensors, Transform, TransformError
 from ensemble_runtime.programs.transforms.chain import Chain
 
 WHOLE_RESULT = "#result"
@@ -111,7 +111,9 @@ class CallSample(NamedTuple):
     """The own method's output."""
     actual: Any = None
     obstacle: CallOutcome | None = None
-    """Why the call did not fit the member."""
+    """Why the call did not fit the member. There are then no outputs."""
+    list_arrays: Callable[[Any], list[Array]] = list
+    """Returns the arrays of either output, which may be any object of the user's."""
 
 
 class CallGuard:

@@ -8,7 +8,6 @@ from typing import NamedTuple
 from ensemble_runtime.checks.outputs import relative_difference
 from ensemble_runtime.checks.results import decode_texts
 from ensemble_runtime.checks.tolerances import COMPILED_HALF, FP32
-from ensemble_runtime.programs.functions.structures import list_output_arrays
 from ensemble_runtime.programs.transforms.base import Array, Tensors
 from ensemble_runtime.programs.transforms.worker_interface import CallSample, MemberCall, Members, Place, are_equal_rows
 
@@ -19,11 +18,6 @@ class SampledArrays(NamedTuple):
     member: str
     own: list[Array]
     known: list[Array]
-
-
-def _copy_arrays(output: object) -> list[Array]:
-    """The program may go on to change an output in place."""
-    return [values.copy() for values in list_output_arrays(output)]
 
 
 class OwnMethods(Members):
@@ -68,7 +62,11 @@ class KnownOutputs(Members):
 
     def record_sample(self, sample: CallSample) -> bool:
         """See `Members.record_sample`."""
-        self.samples.append(SampledArrays(sample.member, _copy_arrays(sample.expected), _copy_arrays(sample.actual)))
+        if sample.obstacle is None:
+            # The program may go on to change an output in place.
+            own = [values.copy() for values in sample.list_arrays(sample.expected)]
+            known = [values.copy() for values in sample.list_arrays(sample.actual)]
+            self.samples.append(SampledArrays(sample.member, own, known))
         return True
 
     def count_original_call(self) -> None:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from ensemble_runtime.config.call_outcomes import CallOutcome
 from ensemble_runtime.programs.functions.predict.methods import suspend_route
 from ensemble_runtime.programs.functions.predict.state import ModelState
+from ensemble_runtime.programs.functions.structures import list_output_arrays
 from ensemble_runtime.programs.transforms.worker_interface import CallGuard, CallSample, Place
 
 _SUSPENDED_SECONDS = 1.0
@@ -92,7 +93,10 @@ def _sample_call(
     if obstacle is not None:
         guard.record_sample(CallSample(target.name, size, own_seconds, obstacle=obstacle))
         return expected
-    sample = CallSample(target.name, size, own_seconds, switched - started, expected, output)
+    member_seconds = switched - started
+    sample = CallSample(
+        target.name, size, own_seconds, member_seconds, expected, output, list_arrays=list_output_arrays
+    )
     return output if guard.record_sample(sample) else expected
 
 
