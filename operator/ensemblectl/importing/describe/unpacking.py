@@ -11,7 +11,7 @@ from typing import Any
 
 from ensemble_runtime.config import MAX_MEMBERS, Rule
 from ensemble_runtime.data.versions.files import read_file_versions
-from ensemble_runtime.data.versions.installed import explain_load_error
+from ensemble_runtime.data.versions.installed import describe_mismatch, explain_load_error
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.models.backends.trees.backend import format_class
 from ensemble_runtime.models.backends.trees.modules import import_from
@@ -57,6 +57,8 @@ def _load(request: UnpackRequest) -> Any:
         raise
     except Exception as error:  # the libraries raise anything for a damaged file
         cause = " ".join(str(error).split())[:200]
+        if describe_mismatch(read_file_versions(request.file)):
+            raise ModelInvalidError(cause) from error  # an intact pickle can fail in another version
         raise ModelInvalidError(f"truncated or corrupt ({cause}); save or copy the file again") from error
 
 

@@ -9,7 +9,7 @@ from urllib.parse import unquote
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.config import Member, ModelFormat, ModelSource
-from ensemble_runtime.config.pins import make_pins
+from ensemble_runtime.config.pins import make_pins, split_pin
 from ensemble_runtime.data.versions.files import read_model_versions
 from ensemble_runtime.data.versions.installed import REMEDY, describe_mismatch, read_installed_versions
 from ensemblectl.clients.host.client import set_default_python
@@ -43,7 +43,8 @@ def use_training_environment(models: Sequence[TrainedModel]) -> None:
     _environment = provide_training_environment(versions)
     set_default_python(_environment.python)
     provided = {name: _environment.versions.get(name) for name in wanted}
-    note(f"using the training environment {_environment.python.parents[1]}, with {', '.join(make_pins(provided))}")
+    required_first = sorted(make_pins(provided), key=lambda pin: split_pin(pin)[0] not in versions.required)
+    note(f"using the training environment {_environment.python.parents[1]}, with {format_names(required_first)}")
     for name, version in wanted.items():
         if provided[name] != version:
             note(f"it has {name} {provided[name]}, because {version} cannot be installed with the other packages")

@@ -190,6 +190,16 @@ def test_bad_file_is_rejected_and_leaves_nothing(contents, allow_pickle, cause):
     assert [path.name for path in Path().iterdir()] == ["folds.pkl"]
 
 
+def test_folds_of_another_version_are_not_called_corrupt():
+    model = linear_model.Ridge().fit([[0], [1]], [0, 1])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("sklearn.base.__version__", "1.5.2")
+        Path("folds.pkl").write_bytes(pickle.dumps([model, model]).replace(b"Ridge", b"Older"))
+    with pytest.raises(ModelInvalidError, match=r"1\.5\.2.*--training-env.*Older") as raised:
+        init_table("folds.pkl", "--allow-pickle")
+    assert "corrupt" not in str(raised.value)
+
+
 def write_manifest(file: str, **output_fields: str) -> dict[str, Any]:
     result = CliRunner().invoke(app, ["init", file, "--allow-pickle", "--no-verify"], catch_exceptions=False)
     manifest = yaml.safe_load(result.stdout)
