@@ -127,7 +127,9 @@ def _choose_cores(problem: Problem, devices: int, nodes: Sequence[Node], held: i
     stage = problem.transform
     assert stage is not None
     if stage.has_fixed_workers:
-        return stage.workers
+        # If the workers compute the members, no cell runs on a device. One of them then has the first device's core.
+        computes_members = stage.allows_in_place and _is_on_cpus(problem)
+        return stage.workers - 1 if computes_members else stage.workers
     if stage.seconds is None:
         return 0
     types = {name for member in problem.members for name in member.profiles}

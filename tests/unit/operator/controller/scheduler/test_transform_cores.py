@@ -168,6 +168,21 @@ def test_cpu_replica_has_the_default_size_unless_its_spec_states_more(spec: Body
     assert get_requests(render(body, decision)[1])["cpu"] == str(cores)
 
 
+@pytest.mark.parametrize(("workers", "objective", "cores"), [(1, {}, 1), (4, {}, 4), (1, {"p99Ms": 2000}, 2)])
+def test_web_app_requests_no_core_for_cells_that_it_lacks(workers: int, objective: Body, cores: int) -> None:
+    """With a latency target, the members run in cells."""
+    tensors = [{"name": "x", "datatype": "FP32", "shape": [1]}]
+    options = {"inputs": tensors, "outputs": tensors, "predict": True, "app": {"path": "/price", "workers": workers}}
+    body = ensemble(
+        transforms=[{"type": "Functions", "options": options, "files": {"functions": PINNED}, "allowCode": True}],
+        combination={"rule": "Transform", "predictions": "Values"},
+        devices={"kinds": ["CPU"], "max": 1},
+        objective=objective,
+    )
+    decision = decide(body, profile("cpu-1"), transform_profile(body, 0.01), node("node", gpus=0))
+    assert get_requests(render(body, decision)[1])["cpu"] == str(cores)
+
+
 def test_running_pod_keeps_its_cores_when_nodes_change() -> None:
     body = with_transform()
     known = (body, profile(), transform_profile(body, 0.1), node("node"))
