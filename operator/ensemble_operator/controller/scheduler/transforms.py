@@ -127,7 +127,7 @@ def _choose_cores(problem: Problem, devices: int, nodes: Sequence[Node], held: i
     stage = problem.transform
     assert stage is not None
     if stage.has_fixed_workers:
-        # If the workers compute the members, no cell runs on a device. One of them then has the first device's core.
+        # Workers that compute the members leave the devices' cores free, and each plan has at least one device.
         computes_members = stage.allows_in_place and _is_on_cpus(problem)
         return stage.workers - 1 if computes_members else stage.workers
     if stage.seconds is None:
