@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from datetime import datetime, timedelta
 from typing import Any
+from unittest import TestCase
 from unittest.mock import patch
 
 import numpy as np
 import pandas as pd
-import pytest
 from autogluon.features.generators import AutoMLPipelineFeatureGenerator, IdentityFeatureGenerator
 
 from ensemble_runtime.integrations.autogluon import fast_features
@@ -133,7 +133,7 @@ def check_boolean_spellings(reference: FeatureGenerator, specs: Any) -> None:
 def check_fallbacks(reference: FeatureGenerator, specs: Any) -> None:
     assert isinstance(select_generator(reference, specs), FastFeatures)
     wrong_weekday = patch.dict(fast_features._DATE_FEATURES, {".dayofweek": datetime.isoweekday})
-    with wrong_weekday, pytest.raises(UnsupportedError, match="other features"):
+    with wrong_weekday, TestCase().assertRaisesRegex(UnsupportedError, "other features"):
         FastFeatures(reference, specs)
 
     class CustomGenerator(IdentityFeatureGenerator):
