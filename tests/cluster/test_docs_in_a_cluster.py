@@ -39,7 +39,7 @@ def of(program: str) -> list[Command]:
         if command.program == program and command.words[1] != "ensemble" and command.page != KIND_TUTORIAL
     }
     parts = {"kubectl wait --for=condition=Ready", "kubectl rollout restart", "kubectl delete --cascade=orphan"}
-    parts |= {"kubectl apply --server-side", "kubectl annotate --overwrite"}
+    parts |= {"kubectl apply --server-side", "kubectl annotate --overwrite", "helm test --logs"}
     return [command for text, command in found.items() if text not in NOT_RUN.keys() | parts]
 
 
