@@ -1,4 +1,4 @@
-"""Compares the fast features with AutoGluon's generators. It runs in the environment that has AutoGluon."""
+"""Compares the fast features with AutoGluon's generators. It runs in AutoGluon's environment, which may lack pytest."""
 
 from __future__ import annotations
 
